@@ -319,6 +319,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         checkpoint_interval_s=knobs.checkpoint_interval_s,
         sql_memory_mb=budget.sql_mb,
         can_replay=partial(_can_replay, node_log),
+        format=lambda: node_log.format,
     )
 
 

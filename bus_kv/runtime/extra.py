@@ -14,7 +14,6 @@ _MODULES = (
     "prometheus_client",
     "pyarrow",
     "rich",
-    "sortedcontainers",
     "starlette",
     "typer",
     "uvicorn",

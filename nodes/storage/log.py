@@ -89,6 +89,8 @@ class NodeLog:
 
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
+        self.format = FORMAT_OLDEST
+        """The format of the data directory. It rises once it is durable that the previous release must stay out."""
         self._lock = _lock(directory)
         try:
             with _disk_errors(self.path):
@@ -195,6 +197,7 @@ class NodeLog:
             if append.map:
                 self._put_map(append.map)
         self._db.execute("COMMIT")
+        self.format = max([self.format, *[append.map["format"] for append in appends if append.map]])
         for (group,) in (*deleted, *aside):
             self._trims.pop(group, None)
 
@@ -360,6 +363,7 @@ class NodeLog:
             check_format(what, int(found), meta.get("format_release"))
         except UnusableFormat as error:
             raise DiskError(str(error)) from None
+        self.format = int(found)
 
     def next_run(self, now_ms: int) -> int:
         """Return the number of this run of the process: the current time, but greater than any earlier number."""

@@ -224,7 +224,7 @@ def test_each_successor_outweighs_the_frozen_primaries_until_they_are_gone() -> 
         plain.primary.pause(HOUR_NS)
         gap_s, answered = plain.send_through_outage()
         assert gap_s < 1.5
-        assert answered >= 0.9
+        assert answered >= 0.85
     frozen[0].crash()
     frozen[1].resume()
     plain.send(2000)

@@ -28,7 +28,7 @@ from bus_kv.core.disk import (
     SnapshotRead,
     Sql,
 )
-from bus_kv.core.machine import Answered, Checkpointed, RowsWanted
+from bus_kv.core.machine import Answered, Checkpointed, MaintenanceFailed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
@@ -38,6 +38,7 @@ from nodes.storage.state.file import STATE_NAME, _create
 from nodes.storage.state.layout import EMPTY_SCOPE
 from nodes.storage.state.snapshot import encode_rows, rows_of
 from nodes.storage.state.store import StateStore
+from nodes.storage.state.values import IS_LARGE, with_large
 from nodes.storage.state.views import Scans
 from tests.simulation.simulator.state import stored_runs
 from tests.support.maps import PREFIX, WHOLE
@@ -91,6 +92,7 @@ class State:
         self.store = open_state(directory, **settings)
         self.events: queue.Queue[Any] = queue.Queue()
         self.checkpoints: queue.Queue[dict[str, int]] = queue.Queue()
+        self.maintenance: queue.Queue[MaintenanceFailed] = queue.Queue()
         self.failures: queue.Queue[Any] = queue.Queue()
         self._read: tuple[Scans, Any]
         self._scans: dict[int, Iterator[Any]] = {}
@@ -99,6 +101,8 @@ class State:
     def _on_event(self, event: Any) -> None:
         if isinstance(event, Checkpointed):
             self.checkpoints.put(event.lasts)
+        elif isinstance(event, MaintenanceFailed):
+            self.maintenance.put(event)
         else:
             self.events.put(event)
 
@@ -205,7 +209,12 @@ class State:
 
         def read(table: str, columns: str, order: str) -> list[Any]:
             source = rows_of(scope, table)
-            return self.fetch(f"SELECT {columns} FROM {source} ORDER BY {order}") if source else []
+            if source is None:
+                return []
+            with self.cursor() as cursor:
+                rows = cursor.sql(f"SELECT {columns} FROM {source} ORDER BY {order}").to_arrow_table()
+                parts = with_large(cursor, rows) if table in IS_LARGE else [rows]
+                return [(*row.values(),) for part in parts for row in part.to_pylist()]
 
         rows = read("kv", "key, value, epoch, seq, expires_at", "key")
         oplog = "epoch, seq, time_ms, op, key, value, client, number, outcome"
@@ -309,9 +318,9 @@ def _requests(logged: LoggedBatch) -> list[tuple[Any, ...]]:
 class RandomWriter(Writer):
     """Generates flushes of puts and deletes in every batch form. The seed determines the sequence."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, value_sizes: Sequence[int] = (3, 300)) -> None:
         super().__init__()
-        self.seed, self.flushes = seed, 0
+        self.seed, self.flushes, self._value_sizes = seed, 0, value_sizes
 
     def next_flush(self) -> Flush:
         self.flushes += 1
@@ -325,7 +334,7 @@ class RandomWriter(Writer):
         count = randomness.randint(1, 60)
         kinds = bytes(randomness.choices([b.PUT, b.DELETE], [4, 1], k=count))
         keys = [PREFIX + b"key-%d" % randomness.randrange(400) for _ in range(count)]
-        values = [randomness.randbytes(randomness.choice([3, 300])) for _ in range(count)]
+        values = [randomness.randbytes(randomness.choice(self._value_sizes)) for _ in range(count)]
         batch = Batch(kinds, keys, [v if k == b.PUT else None for k, v in zip(kinds, values, strict=True)])
         if randomness.random() < 0.3:
             lasting = randomness.sample(range(count), count // 3)

@@ -44,7 +44,7 @@ async def measure_sizing(plan: Plan, setup: Setup) -> Rows:
             setup.note(f"writing: {name}")
             before_s = {role: cpu_s(pid) for role, pid in pids.items()}
             await asyncio.gather(*[write(range(i, count, callers)) for i in range(callers)])
-            await db.count()  # waits for a flush
+            await db.sql("SELECT count(*) FROM kv")  # waits for a flush
             used_s = {role: cpu_s(pid) - before_s[role] for role, pid in pids.items()}
             sizes = {"peak RAM": _peak_bytes(pids["primary"])}
             for kind in ("log", "state"):

@@ -6,10 +6,23 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Forgotten, clipped_origins
 from bus_kv.protocol.ranges import keyspace_in
-from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, in_range, index_among, within
-from nodes.storage.state.snapshot import rows_of
+from nodes.storage.schema import (
+    REQUEST_ID,
+    ROLLED_BACK,
+    TRACE_ID,
+    USER_KEY,
+    between,
+    in_range,
+    index_among,
+    up_to,
+    within,
+)
+from nodes.storage.state.snapshot import lots_of, rows_of
+from nodes.storage.state.values import IS_LARGE, read_large
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.disk import ChangesRead
@@ -18,28 +31,55 @@ if TYPE_CHECKING:
     from nodes.storage.state.layout import Scope
 
 
-def read_changes(
-    db: DuckDBPyConnection, scope: Scope, query: ChangesRead, after: Any, rows_max: int
-) -> list[tuple[Any, ...]]:
-    """Read the rows that follow the row `after`, or the first rows if it is None. Raises duckdb.Error."""
-    oplog = rows_of(scope, "oplog")
-    if oplog is None:
-        return []
-    epoch, seq = after[:2] if after else query.after
+PIECE_ROWS = 256
+"""Rows that the first statement reads. The number doubles, so that little is read beyond a full page."""
+SPANS_MAX = 8
+
+
+def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> Iterator[tuple[Any, ...]]:
+    """Yield up to `query.limit` rows. Call this in a transaction. Raises duckdb.Error."""
+    spans = _lot_spans(db, scope, query)
+    if not spans:
+        return
+    oplog = " UNION ALL ".join([f"FROM {rows_of(scope, 'oplog')} WHERE lot BETWEEN {a} AND {z}" for a, z in spans])
     is_hashed = keyspace_in(query.ranges[0])[1] == "hash"
     has_key, keys = in_range(*query.keys, USER_KEY["hash"]) if is_hashed else ("true", [])
-    rows = f"FROM {oplog} AS oplog WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)} AND {has_key}"
-    # Find the last version first, or DuckDB would read the values of all later rows.
-    versions = f"SELECT epoch, seq {rows} AND {between((epoch, seq + 1), query.last)}"
-    find_last = f"FROM ({versions} ORDER BY ALL LIMIT {rows_max}) ORDER BY ALL DESC LIMIT 1"
-    last = db.execute(find_last, keys).fetchone()
-    if last is None:
-        return []
-    columns = f"epoch, seq, key, {'value' if query.values else 'NULL'}, op, outcome, time_ms, expires_at"
+    rows = f"FROM ({oplog}) AS oplog WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)} AND {has_key}"
+    value, is_large = ("value", IS_LARGE["oplog"]) if query.values else ("NULL", "false")
+    columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at"
     if query.details:
         columns += f", {REQUEST_ID}, is_txn, {TRACE_ID}"
-    wanted = between((epoch, seq + 1), (last[0], last[1]))
-    return db.execute(f"SELECT {columns} {rows} AND {wanted} ORDER BY epoch, seq", keys).fetchall()
+    # Find the versions first, or DuckDB would read the values of all later rows.
+    wanted = between((query.after[0], query.after[1] + 1), query.last)
+    versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}", keys).fetchall()
+    count = PIECE_ROWS
+    while piece := versions[:count]:
+        statement = f"SELECT {columns}, {is_large} {rows} AND {between(piece[0], piece[-1])} ORDER BY epoch, seq"
+        found = db.execute(statement, keys).fetchall()
+        large = read_large(db, [(row[2], row[0], row[1]) for row in found if row[-1]], query.bytes_max)
+        for row in found:
+            yield (*row[:3], next(large), *row[4:-1]) if row[-1] else row[:-1]
+        versions, count = versions[count:], 2 * count
+
+
+def _lot_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> list[tuple[int, int]]:
+    """Return disjoint spans of the lots that may have a query's versions.
+
+    Zone maps cannot find them, because the groups of a node share row groups. The flushes of one owner have ascending
+    versions, so its span ends with the first lot that reaches the last version.
+    """
+    is_last = f"NOT is_loaded AND NOT {up_to((query.last[0], query.last[1] - 1))}"
+    statement = (
+        f"SELECT min(lot), coalesce(min(lot) FILTER ({is_last}), max(lot)) FROM {lots_of(scope)} "
+        f"WHERE NOT {up_to(query.after)} GROUP BY owner, space, is_loaded ORDER BY 1"
+    )
+    spans: list[tuple[int, int]] = []
+    for first, last in db.execute(statement).fetchall():
+        if spans and (first <= spans[-1][1] + 1 or len(spans) == SPANS_MAX):
+            spans[-1] = (spans[-1][0], max(spans[-1][1], last))
+        else:
+            spans.append((first, last))
+    return spans
 
 
 def read_forgotten(db: DuckDBPyConnection, ranges: Ranges) -> list[Forgotten]:

@@ -17,7 +17,7 @@ import shutil
 import threading
 from dataclasses import dataclass, field, fields
 from itertools import count
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import cbor2
 import duckdb
@@ -27,7 +27,7 @@ from bus_kv.core.disk import Mark, mark_of
 from bus_kv.protocol.ranges import Ranges, is_part
 from bus_kv.runtime.files import sync_directory
 from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.schema import HISTORY, KV_COLUMNS, SAMPLE_HASH, SANDBOX, SCHEMA, quoted, scalar, within
+from nodes.storage.schema import HISTORY, KV_COLUMNS, OPLOG_COPY, SAMPLE_HASH, SANDBOX, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 
 if TYPE_CHECKING:
@@ -49,6 +49,8 @@ PEEK_NAME = "state.peek"
 ROW_GROUP_ROWS = 30_720
 """A quarter of DuckDB's default; must be a multiple of 2048. Full row groups of a flush go straight to the file. The
 remainder goes through the WAL, and a checkpoint rewrites it with its neighbours."""
+VACUUM_TASKS_MAX = 24
+"""Merges of sparse row groups in one checkpoint. Random overwrites make all row groups due at the same time."""
 SLICE_ROWS = 20_000
 """Dead rows deleted per transaction. Flushes wait for it."""
 HEADERS_BYTES = 3 * 4096
@@ -98,6 +100,10 @@ class StateFile:
         """Owners that the last transaction tried to clear or remove. A failed commit may still be durable."""
         self.marks: dict[str, Mark] = {}
         """The durable mark of each owner."""
+        self.tables: set[str] = set()
+        """The names of the tables besides those of the spaces. They depend on the file's format."""
+        self._dead_from: dict[tuple[int, str], int] = {}
+        """The rowid at which the search for dead rows goes on, by space and table."""
         self.is_hashed = False
         """Whether the oplog's key_hash matches the hash function of this DuckDB version."""
         with disk_errors(self.path):
@@ -117,7 +123,8 @@ class StateFile:
                 for name, mark in self.marks.items():
                     if not mark.last:  # an incomplete snapshot
                         (self.drop if is_part(name) else self.clear)(name)
-                last_lot = scalar(self._instance, "SELECT max(lot) FROM state.lots")
+                listed = "SELECT value::BIGINT FROM state.meta WHERE name = 'listed_lot'"
+                last_lot = scalar(self._instance, f"SELECT greatest(max(lot), ({listed})) FROM state.lots")
                 self.lots = count((last_lot or 0) + 1)
         except DiskError:
             self.close()
@@ -133,6 +140,7 @@ class StateFile:
                 "temp_directory": str(directory / TEMPORARY_NAME),
                 "max_temp_directory_size": TEMPORARY_SIZE_MAX,
                 "checkpoint_threshold": "1TB",
+                "max_vacuum_tasks": VACUUM_TASKS_MAX,
                 "preserve_insertion_order": False,
                 "storage_compatibility_version": STORAGE_VERSION,
                 **SANDBOX,
@@ -222,13 +230,55 @@ class StateFile:
         def work(db: DuckDBPyConnection) -> Change:
             if space not in self.layout.owned:
                 db.execute(f"DROP TABLE state.kv_{space}")
-                for name in (*HISTORY, "lots"):
+                for name in (*self.history_tables, "lots"):
                     db.execute(f"DELETE FROM state.{name} WHERE space = {space}")
-            elif not _delete_slice(db, space, ranges):
+            elif not self._delete_slice(db, space, ranges):
                 return Change(self.layout)
             return Change(self.layout.purged(space, ranges))
 
         self.change(work)
+
+    def _delete_slice(self, db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
+        """Delete up to SLICE_ROWS records and history rows of these ranges. Return whether none are left."""
+        room, here = SLICE_ROWS, f"space = {space}"
+        tables = {f"kv_{space}": "true", **dict.fromkeys(self.history_tables, here)}
+        # Rowids only save time. They may change, so the end needs a search of all rows.
+        for from_start in (False, True) if any((space, name) in self._dead_from for name in tables) else (True,):
+            for name, own in tables.items():
+                start = 0 if from_start else self._dead_from.get((space, name), 0)
+                dead = f"FROM state.{name} WHERE rowid >= {start} AND {own} AND {within(ranges)}"
+                if (
+                    last := scalar(db, f"SELECT max(place) FROM (SELECT rowid AS place {dead} LIMIT {room})")
+                ) is not None:
+                    room -= scalar(db, f"DELETE {dead} AND rowid <= {last}")
+                    self._dead_from[space, name] = last
+                if room <= 0:
+                    return False
+        self._dead_from = {}
+        _recount_lots(db, space)
+        return True
+
+    @property
+    def history_tables(self) -> list[str]:
+        """The tables from which history has to be deleted."""
+        return [*HISTORY, *self.tables & {OPLOG_COPY}]
+
+    @property
+    def has_pieces(self) -> bool:
+        """Whether large values are written as in format 2."""
+        return "pieces" in self.tables
+
+    @property
+    def is_converted(self) -> bool:
+        return self.has_pieces and OPLOG_COPY not in self.tables
+
+    def alter(self, statements: str) -> None:
+        """Create or drop tables in one transaction."""
+        self.do(lambda db: db.execute(statements))
+        self.tables = _tables_in(self._instance)
+
+    def fetch(self, statement: str) -> list[Any]:
+        return self._instance.execute(statement).fetchall()
 
     def wal_bytes(self) -> int:
         try:
@@ -242,9 +292,9 @@ class StateFile:
         self._instance.execute("CHECKPOINT state")
         self._undo.forget()
 
-    def do(self, work: Callable[[DuckDBPyConnection], object]) -> None:
+    def do(self, work: Callable[[DuckDBPyConnection], Result]) -> Result:
         """Run `work` in one transaction."""
-        transaction(self._instance, work)
+        return transaction(self._instance, work)
 
     def reattach(self) -> None:
         """Reattach the file after an invalidation. Raises OSError, or duckdb.Error while a query still uses it."""
@@ -262,6 +312,7 @@ class StateFile:
             if group not in self._in_doubt and marks.get(group, Mark()).last < mark.last:
                 raise damaged(self.path, f"group {group} has lost flushed data")
         self._publish(read_layout(self._instance), marks)
+        self.tables = _tables_in(self._instance)
 
     def close(self) -> None:
         with self._guard:
@@ -282,15 +333,9 @@ def transaction(db: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], Res
     return result
 
 
-def _delete_slice(db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
-    """Delete up to SLICE_ROWS records and history rows of these ranges. Return whether none are left."""
-    room, here = SLICE_ROWS, f"space = {space}"
-    for name, own in {f"kv_{space}": "true", **dict.fromkeys(HISTORY, here)}.items():
-        some = f"SELECT rowid FROM state.{name} WHERE {own} AND {within(ranges)} LIMIT {room}"
-        room -= scalar(db, f"DELETE FROM state.{name} WHERE rowid IN ({some})")
-        if not room:
-            return False
-    # Deleted rows must no longer count towards the size limit of the history.
+def _recount_lots(db: DuckDBPyConnection, space: int) -> None:
+    """Deleted rows must no longer count towards the size limit of the history."""
+    here = f"space = {space}"
     rows = " UNION ALL ".join([f"SELECT lot FROM state.{name} WHERE {here}" for name in HISTORY])
     kept = f"(SELECT lot, count(*) AS kept FROM ({rows}) GROUP BY lot)"
     db.execute(f"DELETE FROM state.lots WHERE {here} AND lot NOT IN (SELECT lot FROM {kept})")
@@ -298,7 +343,11 @@ def _delete_slice(db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
         f"UPDATE state.lots SET share = kept / written FROM {kept} AS counted "
         "WHERE counted.lot = lots.lot AND share <> kept / written"
     )
-    return True
+
+
+def _tables_in(db: DuckDBPyConnection) -> set[str]:
+    rows = db.execute("SELECT table_name FROM duckdb_tables() WHERE database_name = 'state'").fetchall()
+    return {name for (name,) in rows if not name.startswith("kv_")}
 
 
 def read_marks(db: DuckDBPyConnection) -> dict[str, Mark]:

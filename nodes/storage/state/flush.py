@@ -13,6 +13,7 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
@@ -20,10 +21,21 @@ from bus_kv.protocol.codec import encode_cbor, split_context
 from bus_kv.protocol.logged import applied_count, returned_values, seqs_taken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.transactions import Step, step_of
-from nodes.storage.schema import HISTORY, OPERATION_BYTES, ROLLED_BACK, SIZES, index_among, key_hash, scalar, within
+from nodes.storage.schema import (
+    HISTORY,
+    OPERATION_BYTES,
+    ROLLED_BACK,
+    SIZES,
+    index_among,
+    key_among,
+    key_hash,
+    scalar,
+    within,
+)
 from nodes.storage.state.file import Change, transaction
 from nodes.storage.state.layout import records_in
 from nodes.storage.state.snapshot import decode_chunk
+from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -40,6 +52,9 @@ PIECE_ROWS = 4096
 PIECE_TXNS = 512
 PIECE_PAUSE_S = 0.0005
 """Pause after each piece, so that a turn of the event loop waits for one piece at most."""
+ROWS_PER_LOOKUP = 200
+"""A join that scans this many rows costs as much as finding one in DuckDB's index."""
+LOOKUP_KEYS = 1024
 TOKENS_MAX = 16
 """Tokens stored per transaction, from which the view derives its shards."""
 _APPLIED = bytes([outcome in b.APPLIED for outcome in range(256)])
@@ -51,7 +66,7 @@ def _run(value: Any) -> Any:
 
 
 _NEWEST = pa.schema({"seq": pa.int64()})
-_DELETED = pa.schema({"key": pa.binary()})
+_REPLACED = pa.schema({"key": pa.binary()})
 _TRACES = pa.schema(
     {"epoch": pa.int64(), "seq": pa.int64(), "time_ms": pa.int64(), "key": pa.binary(), "trace_id": pa.string()}
 )
@@ -111,17 +126,10 @@ _REQUESTS = pa.schema(
 )
 
 _SEQ = "first_seq + (place - begin)"
-_LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, value, client, number, is_txn, expires_at"
-_UPSERT = f"""
-INSERT INTO state.kv_{{space}}
-SELECT key, value, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
+_LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, {{value}}, client, number, is_txn, expires_at"
+_INSERT = f"""
+INSERT INTO state.kv_{{space}} SELECT key, {{value}}, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
 WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
-ON CONFLICT (key) DO UPDATE SET
-    value = excluded.value, value_bytes = excluded.value_bytes, epoch = excluded.epoch,
-    seq = excluded.seq, expires_at = excluded.expires_at
-"""
-_DELETE = """
-DELETE FROM state.kv_{space} USING (FROM deleted WHERE {is_own}) AS own WHERE kv_{space}.key = own.key
 """
 _LOG = f"""
 INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
@@ -164,7 +172,7 @@ class FlushWriter:
         self._file, self._cursor = file, file.cursor()
         self._sources = {
             "newest": _Source(_NEWEST),
-            "deleted": _Source(_DELETED),
+            "replaced": _Source(_REPLACED),
             "operations": _Source(_OPERATIONS),
             "requests": _Source(_REQUESTS),
             "rolled_back": _Source(_OPERATIONS),
@@ -179,11 +187,13 @@ class FlushWriter:
         done, records = flush.batches, flush.records
         undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
         newest = [record[2] for record in records.values() if record is not None]
-        deleted = [key for key, record in records.items() if record is None]
+        operations = _operations(done)
+        # Only a key that the flush replaces or deletes can have a row already.
+        replaced = pc.unique(operations["key"].filter(pc.not_equal(operations["outcome"], b.CREATED)))
         rows = {
             "newest": _table(_NEWEST, [newest]),
-            "deleted": _table(_DELETED, [deleted]),
-            "operations": _operations(done),
+            "replaced": _table(_REPLACED, [replaced]),
+            "operations": operations,
             "requests": pa.concat_tables([_requests(done), *_gathered_requests(done)]),
             "txns": _txns(done),
             "rolled_back": _operations(undone),
@@ -203,15 +213,36 @@ class FlushWriter:
 
     def _write(self, flush: Flush, scope: Scope) -> Change:
         written = 0
+        for name in ("operations", "rolled_back"):
+            self._store_large(self._sources[name].rows, f"(SELECT key, epoch, {_SEQ} AS seq, value FROM {name})")
         for segment in scope.segments:
-            where = {"space": segment.space, "is_own": _is_own(segment)}
-            written += self._execute("newest", _UPSERT.format(**where))
-            self._execute("deleted", _DELETE.format(**where))
+            self._delete_replaced(segment, flush.mark.keys)
+            insert = _INSERT.format(space=segment.space, is_own=_is_own(segment), value=self._stored_value)
+            written += self._execute("newest", insert)
             self._write_history(flush, scope.number, segment)
         newest = self._sources["newest"].rows.num_rows
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
         self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
         return self._change(flush, records_in(scope.segments))
+
+    @property
+    def _stored_value(self) -> str:
+        return INLINE if self._file.has_pieces else "value"
+
+    def _store_large(self, rows: Any, relation: str) -> None:
+        if self._file.has_pieces and (pc.max(pc.binary_length(rows["value"])).as_py() or 0) > INLINE_BYTES_MAX:
+            store_large(self._cursor, relation)
+
+    def _delete_replaced(self, segment: Segment, keys: int) -> None:
+        """Delete the old records. An update in place would make the next checkpoint rewrite all their row groups."""
+        replaced, table = self._sources["replaced"].rows["key"], segment.table
+        if len(replaced) * ROWS_PER_LOOKUP >= keys:
+            own = f"(FROM replaced WHERE {_is_own(segment)}) AS own"
+            self._execute("replaced", f"DELETE FROM {table} USING {own} WHERE {table}.key = own.key")
+            return
+        for at in range(0, len(replaced), LOOKUP_KEYS):
+            if tokens := [*filter(segment.reach.has, replaced[at : at + LOOKUP_KEYS].to_pylist())]:
+                self._cursor.execute(f"DELETE FROM {table} WHERE {key_among(tokens)}")
 
     def _execute(self, source: str, statement: str) -> int:
         """Execute the statement unless its source is empty. Return the number of changed rows."""
@@ -232,7 +263,7 @@ class FlushWriter:
             ("traces", "traces", _APPEND),
         ):
             own = _is_own(segment) if name == "operations" else is_own
-            if self._execute(name, statement.format(name=name, is_own=own, **lot)):
+            if self._execute(name, statement.format(name=name, is_own=own, value=self._stored_value, **lot)):
                 sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
         if sizes:
             head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
@@ -283,15 +314,19 @@ class FlushWriter:
             return
         (segment,) = scope.segments
         own = f"FROM chunk WHERE {_is_own(segment)}"
+        columns = "*"
+        if "value" in rows.column_names:
+            self._store_large(rows, "chunk")
+            columns = f"* REPLACE ({self._stored_value} AS value)"
         if name == "kv":
-            if scalar(db, f"INSERT INTO {segment.table} {own}") < rows.num_rows:
+            if scalar(db, f"INSERT INTO {segment.table} SELECT {columns} {own}") < rows.num_rows:
                 raise ValueError("it has keys outside the ranges of its snapshot")
             return
         lot = next(self._file.lots)
         local = f"{segment.space} AS space, {lot} AS lot"
         if name == "oplog":
             local += f", {key_hash('key')} AS key_hash"
-        db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, * {own}")
+        db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, {columns} {own}")
         head = f"{scope.number}, true, max(epoch), {int(rows['seq'][-1].as_py())}, max(time_ms)"
         sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
         db.execute(_LOT.format(space=segment.space, lot=lot, head=head, rows=sizes))

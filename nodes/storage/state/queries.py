@@ -1,20 +1,16 @@
-"""Executes the machine's queries on the state file.
-
-A page is read in pieces of as many rows as are likely to fit, so that large values neither exhaust memory nor end a
-page early.
-"""
+"""Executes the machine's queries on the state file."""
 
 from __future__ import annotations
 
 import contextlib
 from bisect import bisect_left
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import cbor2
 import duckdb
+import pyarrow as pa
 
 from bus_kv.core.disk import (
     NEVER_MS,
@@ -31,13 +27,15 @@ from bus_kv.core.disk import (
 )
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
-from nodes.storage.schema import OP_NAME, REQUEST_KEY, ROLLED_BACK, USER_KEY, key_among, key_hash, within
+from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
+from nodes.storage.state.history import read_history
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.snapshot import ChunkReader
+from nodes.storage.state.values import read_large, with_large
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
     from duckdb import DuckDBPyConnection
@@ -49,11 +47,6 @@ if TYPE_CHECKING:
 
 LOOKUP_KEYS_MAX = 1024
 """Keys per statement. Each may pin a block, so a small memory allows fewer."""
-PIECE_BYTES = 8 << 20
-"""Target size of the values that one statement reads."""
-PIECE_ROWS_MAX = 100_000
-ROW_BYTES = 100
-"""Estimated size of a row without its key and value."""
 SAVED_ROWS = 2048
 """Rows in memory while records are exported to a file."""
 REQUESTS_MAX = 10_000
@@ -147,7 +140,8 @@ class Reader:
         mark = self.file.marks.get(query.group, Mark())
         if is_part(query.group) and not (mark.last and self._holding.number):
             raise NoPart(f"it has no part {query.group}; restart the snapshot")
-        return self._chunks.read(self._holding, mark, query)
+        with self._transaction():
+            return self._chunks.read(self._holding, mark, query)
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()
@@ -173,7 +167,12 @@ class Reader:
 
     def _lookup(self, query: Lookup) -> list[Row]:
         heads = self._read_keys("value_bytes", query.heads)
-        return [(key, Unread(length), *rest) for key, length, *rest in heads] + self._read_keys("value", query.whole)
+        rows = [(key, Unread(length), *rest) for key, length, *rest in heads] + self._read_keys("value", query.whole)
+        large = [row for row in rows if row[1] is None]
+        values = read_large(self._cursor, [(key, epoch, seq) for key, _, epoch, seq, _ in large])
+        # A value that is gone was overwritten meanwhile, and the sender knows that.
+        rows += [(key, value, *rest) for (key, _, *rest), value in zip(large, values, strict=True)]
+        return [row for row in rows if row[1] is not None]
 
     def _read_keys(self, value: str, keys: list[bytes]) -> list[Row]:
         """Read the records of these keys. `value` names the column: `value`, or the much cheaper `value_bytes`."""
@@ -187,11 +186,6 @@ class Reader:
                 )
         return rows
 
-    def _mean_bytes(self, group: str) -> int:
-        """Return the mean size of a key and its value."""
-        mark = self.file.marks.get(group, Mark())
-        return mark.data_bytes // max(mark.keys, 1)
-
     def _save(self, query: SaveRecords) -> list[str]:
         """Export the records to one Parquet file per keyspace. Existing files are overwritten."""
         table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, Mark())
@@ -202,7 +196,7 @@ class Reader:
             number, policy = keyspace_in(prefix)
             name = f"{query.group}-{query.keyspaces.get(prefix, number)}-{mark.epoch}-{mark.last}"
             paths.append(self.file.path.with_name(f"{name}.parquet"))
-            columns = f"{USER_KEY[policy]} AS key, value, epoch, seq, expires_at"
+            columns = f"key, {USER_KEY[policy]} AS name, value, epoch, seq, expires_at"
             statement = f"SELECT {columns} FROM ({records} WHERE key >= ? AND key < ?)"
             self._write_file(paths[-1], statement, [*token_range(prefix)])
         return [*map(str, paths)]
@@ -212,10 +206,12 @@ class Reader:
         import pyarrow.parquet as pq
 
         rows: Any = self._cursor.sql(statement, params=parameters).to_arrow_reader(SAVED_ROWS)
+        schema = rows.schema.remove(1)  # the user's key takes the place of the token
         try:
-            with pq.ParquetWriter(path, rows.schema) as writer:
+            with pq.ParquetWriter(path, schema) as writer, self.file.cursor() as db:
                 for batch in rows:
-                    writer.write_batch(batch)
+                    for part in with_large(db, pa.table(batch)):
+                        writer.write_table(part.drop_columns("key").rename_columns({"name": "key"}))
         except OSError as error:
             raise duckdb.IOException(f"{path} cannot be written: {error.strerror}") from None
 
@@ -305,68 +301,24 @@ class Reader:
         spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
         if not spaces:
             return []
-
-        def piece(after: Row | None, rows_max: int) -> list[Row]:
-            conditions = ["key = ?", f"space = {spaces[0]}", f"outcome <> {ROLLED_BACK}"]
-            parameters: list[Any] = [query.key]
-            if self.file.is_hashed:
-                conditions.append(f"key_hash = {key_hash('?::BLOB')}")
-                parameters.append(query.key)
-            before = after[:2] if after else query.before
-            if before is not None:
-                conditions.append("(epoch < ? OR epoch = ? AND seq < ?)")
-                parameters += [before[0], *before]
-            where = " AND ".join(conditions)
-            return self._fetch(
-                f"SELECT epoch, seq, {OP_NAME}, value, time_ms, client, number FROM state.oplog "
-                f"WHERE {where} ORDER BY epoch DESC, seq DESC LIMIT {rows_max}",
-                parameters,
-            )
-
-        return self._read_oplog(query, piece)
+        with self._transaction():
+            return _page(read_history(self._cursor, self.file, spaces[0], query), query.bytes_max)
 
     def _changes(self, query: ChangesRead) -> list[Any]:
-        rows = self._read_oplog(query, partial(read_changes, self._cursor, self._holding, query))
-        # Read the records last, so that they cover all that retention has deleted during the read.
-        return [read_forgotten(self._cursor, query.ranges), *rows]
-
-    def _read_oplog(self, query: HistoryOf | ChangesRead, piece: Callable[[Row | None, int], list[Row]]) -> list[Row]:
-        piece_rows = min(query.bytes_max, PIECE_BYTES) // (self._mean_bytes(query.group) + ROW_BYTES)
-        return read_page(piece, piece_rows, query.limit, query.bytes_max, lambda row: len(row[3] or b""))
+        with self._transaction():
+            rows = _page(read_changes(self._cursor, self._holding, query), query.bytes_max)
+            return [read_forgotten(self._cursor, query.ranges), *rows]
 
 
-def read_page(
-    piece: Callable[[Row | None, int], list[Row]],
-    piece_rows: int,
-    limit: int,
-    bytes_max: int,
-    size: Callable[[Row], int],
-) -> list[Row]:
-    """Read up to `limit` rows, stopping after the row that reaches `bytes_max`.
-
-    `piece(after, n)` reads the n rows after a row. n starts at `piece_rows`, doubles after each piece, and is halved
-    when memory runs out.
-    """
-    rows: list[Row] = []
-    piece_rows = max(piece_rows, 1)
-    while len(rows) < limit:
-        wanted = min(piece_rows, limit - len(rows), PIECE_ROWS_MAX)
-        try:
-            read = piece(rows[-1] if rows else None, wanted)
-        except duckdb.OutOfMemoryException:
-            if wanted == 1:
-                raise
-            piece_rows = wanted // 2
-            continue
-        for row in read:
-            rows.append(row)
-            bytes_max -= size(row)
-            if bytes_max <= 0:
-                return rows
-        if len(read) < wanted:
+def _page(rows: Iterable[Row], bytes_max: int) -> list[Row]:
+    """Take rows of the oplog, up to the one whose value reaches `bytes_max`."""
+    page = []
+    for row in rows:
+        page.append(row)
+        bytes_max -= len(row[3] or b"")
+        if bytes_max <= 0:
             break
-        piece_rows *= 2
-    return rows
+    return page
 
 
 def _decode_request(row: Row) -> Row:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nodes.storage.schema import HISTORY, REQUEST_KEY
+from nodes.storage.schema import REQUEST_KEY
 from nodes.storage.state.changes import note_forgotten
 from nodes.storage.state.file import Change
 
@@ -88,7 +88,7 @@ class Retention:
         is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
         for condition, parameters in ((is_dropped, kept), (is_old, {})):
             note_forgotten(db, file, condition, parameters)
-            for table in HISTORY:
+            for table in file.history_tables:
                 db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
         db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
 

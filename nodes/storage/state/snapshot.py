@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, scalar, up_to
 from nodes.storage.state.layout import records_in
+from nodes.storage.state.values import IS_LARGE, with_large
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -103,6 +104,8 @@ class ChunkReader:
             once = f"DISTINCT ON ({order})" if name == "requests" and scope.sources else ""
             statement = f"SELECT {once} {_SENT} FROM {source} WHERE {wanted} ORDER BY {order}"
             rows = self._db.sql(statement, params=after or []).to_arrow_table()
+            if name in IS_LARGE:
+                rows = pa.concat_tables([*with_large(self._db, rows)])
         return rows, following or self._next_table(scope, name)
 
     def _section_end(self, scope: Scope, name: str, first: Position, last: Position) -> Position | None:
@@ -117,7 +120,7 @@ class ChunkReader:
             )
         elif self._db.execute(f"SELECT 1 FROM state.{name} LIMIT 1").fetchall():
             statement = (
-                f"SELECT epoch, seq FROM {_lots(scope)} WHERE {between(start, last)} "
+                f"SELECT epoch, seq FROM {lots_of(scope)} WHERE {between(start, last)} "
                 f"QUALIFY sum(bytes) OVER (ORDER BY epoch, seq) >= {SECTION_BYTES} ORDER BY ALL LIMIT 1"
             )
         else:
@@ -129,7 +132,7 @@ class ChunkReader:
             return None
         following, size = TABLES[TABLES.index(name) + 1], 0
         if following == "oplog":
-            size = scalar(self._db, f"SELECT sum(bytes) FROM {_lots(scope)}")
+            size = scalar(self._db, f"SELECT sum(bytes) FROM {lots_of(scope)}")
         return _Cursor(following, 0, (size or 0) // SECTION_BYTES + 1, None)
 
 
@@ -150,7 +153,7 @@ def rows_of(scope: Scope, name: str) -> str | None:
     )
 
 
-def _lots(scope: Scope) -> str:
+def lots_of(scope: Scope) -> str:
     spaces = [segment.space for segment in scope.segments]
     return f"(FROM state.lots WHERE list_contains({spaces}::INTEGER[], space))"
 

@@ -4,7 +4,7 @@ One thread writes flushes, one serves lookups, one serves pages, one serves the 
 SQL_THREADS feed the SQL processes. A commit waits for none of them: acknowledged writes are in the log, and stay in
 memory until their flush is durable.
 
-Between flushes the flush thread does maintenance: retention, deletion of dead rows, and checkpoints. If the disk is
+Between flushes the flush thread does maintenance: the chores in `StateStore`, and checkpoints. If the disk is
 full, a flush is retried until there is space. A damaged file stops the node.
 """
 
@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections import deque
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
@@ -23,14 +24,16 @@ import duckdb
 
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import ClientsOf, Drop, Feed, Flush, Load, Lookup, Mark, RequestsOf, ScanStep, Sql
-from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
+from bus_kv.core.machine import Answered, Checkpointed, FlushStalled, MaintenanceFailed
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
 from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
 from nodes.storage.sandbox.check import SqlRefused
 from nodes.storage.sandbox.runner import SqlRunner
+from nodes.storage.state.conversion import convert
 from nodes.storage.state.file import (
     Invalidated,
     NoMemory,
@@ -42,9 +45,11 @@ from nodes.storage.state.file import (
     is_corruption,
 )
 from nodes.storage.state.flush import FlushWriter
+from nodes.storage.state.history import list_keys
 from nodes.storage.state.queries import NoPart, Reader, clients_of
 from nodes.storage.state.read_transactions import SqlReads
 from nodes.storage.state.retention import Retention
+from nodes.storage.state.values import collect_large
 from nodes.storage.state.views import ScanRefused
 
 if TYPE_CHECKING:
@@ -81,9 +86,10 @@ CHECKPOINT_BYTES_MIN = 1 << 20
 CHECKPOINT_MEMORY_SHARE = 8
 """Rows stay in memory until a checkpoint, so the WAL is limited to the memory divided by this number."""
 CHECKPOINT_RETRY_S = 1.0
-DELETION_PAUSE = 2
-"""Pause after deleting a slice of dead rows, as a multiple of its duration."""
-DELETION_RETRY_S = 2.0
+CHORE_PAUSE = 2
+"""Pause between two steps of a chore, as a multiple of a step's duration."""
+CHORE_RETRY_S = 2.0
+LISTING_INTERVAL_S = 10.0
 URGENT_S = 1.0
 """Delay of maintenance after an urgent flush, because the next step of the hand-over follows soon."""
 POSTPONE_MAX_S = 10.0
@@ -132,6 +138,17 @@ class _Inbox(Generic[Item]):
             self._filled.notify_all()
 
 
+@dataclass(slots=True)
+class _Chore:
+    """A task of maintenance. `step` does a part of it in one transaction, and returns whether more is left."""
+
+    name: str
+    step: Callable[[], bool]
+    interval_s: float
+    due_ns: int = 0
+    has_more: bool = False
+
+
 class StateStore:
     """Executes the machine's effects on the state file. Not thread-safe.
 
@@ -152,7 +169,9 @@ class StateStore:
         checkpoint_interval_s: float = 300.0,
         sql_memory_mb: int = 1024,
         can_replay: CanReplay | None = None,
+        format: Callable[[], int] = lambda: FORMAT,
     ) -> None:
+        """`format` returns the format of the data directory. The flush thread calls it."""
         self._file = StateFile(directory, incarnation, memory_mb, can_replay)
         self.path = self._file.path
         self.flushes, self.checkpoints = Durations(), Durations()
@@ -167,8 +186,16 @@ class StateStore:
         """Time at which the node counts as idle unless another flush arrives."""
         self._flushed_bytes = 0
         """Bytes of operations flushed since the last checkpoint."""
-        self._retention_due_ns = 0
-        self._deletion_due_ns = 0
+        self._format, self._conversion = format, convert(self._file)
+        self._chores = [
+            _Chore("the conversion to format 2", self._convert, IDLE_S),
+            _Chore("retention", self._retain, RETENTION_INTERVAL_S),
+            _Chore("the deletion of dead rows", self._delete_dead, 0.0),
+            _Chore("the deletion of large values", self._collect, RETENTION_INTERVAL_S),
+            _Chore("the listing of the oplog's keys", self._list_keys, LISTING_INTERVAL_S),
+        ]
+        self._failures: dict[str, list[str]] = {}
+        """The reasons of the latest failures in a row, by task."""
         self._urgent_until_ns = 0
         self._maintained_ns = self._clock.now_ns()
         self._taken_clients: dict[str, list[Any]] = {}
@@ -343,9 +370,10 @@ class StateStore:
 
     def _idle_s(self) -> float:
         """Return how long to wait for a flush before the next maintenance."""
-        if not any(self._file.layout.dead.values()):
+        due_ns = min([chore.due_ns for chore in self._chores if chore.has_more], default=None)
+        if due_ns is None:
             return IDLE_S
-        due_ns = max(self._deletion_due_ns, self._urgent_until_ns)
+        due_ns = max(due_ns, self._urgent_until_ns)
         return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
 
     def _write_until_done(self, effect: Flush | Load | Drop) -> Answered:
@@ -374,6 +402,8 @@ class StateStore:
         return result
 
     def _write(self, effect: Flush | Load | Drop) -> list[Any]:
+        if not self._file.has_pieces:
+            self._convert()  # its first step, so that a new file never gets a large value in one row
         if isinstance(effect, Flush):
             return self._flush(effect)
         if isinstance(effect, Drop):
@@ -478,40 +508,75 @@ class StateStore:
         if self._is_urgent and can_wait and self._file.wal_bytes() < 2 * self._checkpoint_wal_bytes:
             return
         self._maintained_ns = now_ns
-        if now_ns >= self._retention_due_ns:
-            self._retention_due_ns = now_ns + int(RETENTION_INTERVAL_S * SECOND_NS)
-            try:
-                self._retention.apply(self._file)
-            except duckdb.Error as error:
-                log.warning("retention postponed: %s", first_line(error))
-                self._recover(error)
-        if now_ns >= self._deletion_due_ns:
-            self._delete_dead()
+        for chore in self._chores:
+            if now_ns >= chore.due_ns:
+                self._work_on(chore)
         wal_bytes = self._file.wal_bytes()
         # Bulk appends bypass the WAL, so its size alone understates the work of a replay.
         is_worthwhile = max(wal_bytes, self._flushed_bytes) >= CHECKPOINT_BYTES_MIN
         pause_is_over = now_ns >= min(self._checkpoint_again_ns, self._idle_at_ns)
-        full = wal_bytes >= self._checkpoint_wal_bytes
+        full = max(wal_bytes, self._flushed_bytes) >= self._checkpoint_wal_bytes
         due = full or (is_worthwhile and pause_is_over) or now_ns >= self._checkpoint_due_ns
         if due and wal_bytes and now_ns >= self._checkpoint_not_before_ns:
             self._checkpoint()
 
-    def _delete_dead(self) -> None:
-        """Drop all spaces without owners, and delete one slice of dead rows."""
-        layout, began_ns = self._file.layout, self._clock.now_ns()
-        spaces = [space for space in layout.dead if space not in layout.owned]
-        spaces += [space for space in layout.owned if layout.dead[space]][:1]
-        if not spaces:
-            return
+    def _work_on(self, chore: _Chore) -> None:
+        began_ns = self._clock.now_ns()
         try:
-            for space in spaces:
-                self._file.delete_dead(space, layout.dead[space])
-            pause_ns = DELETION_PAUSE * (self._clock.now_ns() - began_ns)
+            chore.has_more = chore.step()
         except duckdb.Error as error:
-            log.warning("deletion of dead rows postponed: %s", first_line(error))
+            self._note_failure(chore.name, first_line(error))
             self._recover(error)
-            pause_ns = int(DELETION_RETRY_S * SECOND_NS)
-        self._deletion_due_ns = self._clock.now_ns() + pause_ns
+            pause_ns = int(CHORE_RETRY_S * SECOND_NS)
+        else:
+            self._note_failure(chore.name, "")
+            pause_ns = CHORE_PAUSE * (self._clock.now_ns() - began_ns)
+            if not chore.has_more:
+                pause_ns = int(chore.interval_s * SECOND_NS)
+        chore.due_ns = self._clock.now_ns() + pause_ns
+
+    def _note_failure(self, task: str, reason: str) -> None:
+        """Record the outcome of a task; "" is a success. The second failure in a row shows in health."""
+        if not reason and task not in self._failures:
+            return
+        before = self._failures.pop(task, [])
+        if reason:
+            self._failures[task] = [*before[-1:], reason]
+            log.warning("%s of %s failed and will be retried: %s", task, self.path, reason)
+        if len(before) + bool(reason) > 1:
+            lasting = [f"{name} fails: {reasons[1]}" for name, reasons in self._failures.items() if reasons[1:]]
+            self._on_event(MaintenanceFailed("; ".join(lasting)))
+
+    def _convert(self) -> bool:
+        if self._file.is_converted or self._format() < 2:
+            return False
+        tables = self._file.tables
+        try:
+            next(self._conversion, None)
+        except duckdb.Error:
+            self._conversion = convert(self._file)
+            raise
+        if tables != self._file.tables:
+            self._checkpoint()  # a new table must not depend on WAL replay
+        return not self._file.is_converted
+
+    def _retain(self) -> bool:
+        self._retention.apply(self._file)
+        return False
+
+    def _delete_dead(self) -> bool:
+        """Drop all spaces without owners, and delete one slice of dead rows."""
+        layout = self._file.layout
+        spaces = [space for space in layout.dead if space not in layout.owned]
+        for space in spaces + [space for space in layout.owned if layout.dead[space]][:1]:
+            self._file.delete_dead(space, layout.dead[space])
+        return any(self._file.layout.dead.values())
+
+    def _collect(self) -> bool:
+        return self._file.has_pieces and self._file.do(partial(collect_large, spaces=self._file.layout.dead))
+
+    def _list_keys(self) -> bool:
+        return self._file.is_converted and self._file.is_hashed and self._file.do(list_keys)
 
     def _checkpoint(self) -> None:
         """Move the WAL into the file. Without space or memory it is retried later. Raises DiskError for damage."""
@@ -525,14 +590,15 @@ class StateStore:
             problem = explain(self.path, error)
             if not isinstance(problem, DiskFull):
                 raise problem from None
-            log.warning("checkpoint postponed: %s", problem)
+            self._note_failure("the checkpoint", str(problem))
         except duckdb.Error as error:
             if is_corruption(error):
                 raise explain(self.path, error) from None
-            log.warning("checkpoint of %s failed: %s", self.path, first_line(error))
+            self._note_failure("the checkpoint", first_line(error))
             self._reattach()
         else:
             ended_ns = self._clock.now_ns()
+            self._note_failure("the checkpoint", "")
             self._flushed_bytes = 0
             self.checkpoints.add(ended_ns - began_ns)
             took_ms = (ended_ns - began_ns) // MILLISECOND_NS

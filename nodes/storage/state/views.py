@@ -12,6 +12,7 @@ from __future__ import annotations
 import operator
 from bisect import bisect_left, bisect_right
 from datetime import datetime
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import ShardBounds
@@ -31,6 +32,7 @@ from nodes.storage.schema import (
     within,
 )
 from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
+from nodes.storage.state.values import IS_LARGE, with_large
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -57,6 +59,7 @@ COMPARISONS = {
 """Allowed operators. Their names are valid SQL."""
 _CONSTANTS = {"BLOB": bytes, "BIGINT": int, "VARCHAR": str, "TIMESTAMP": str}
 _NAMES = ("keyspace", "shard", "group_id")
+_VALUES = frozenset(["value", "value_text"])
 _ANY_KEY = (
     f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, {USER_KEY['hash']}, {USER_KEY['range']})"
 )
@@ -106,19 +109,32 @@ class Scans:
         elif view == "kv":
             is_live, parameters = unexpired(mark)
             chosen.append(is_live)
+        is_chosen, tests, constants = " AND ".join(chosen), ["true"], []
         for column, comparison, constant in conditions:
             if column not in _NAMES:
                 type, expression = known[column]
-                chosen.append(f"({expression.format(**names)}) {comparison} CAST(? AS {type})")
-                parameters.append(constant)
-        statement = f"SELECT {', '.join(listed)} FROM {source} WHERE {' AND '.join(chosen)} AND "
-        for piece in self._pieces(view, segment, columns, shards):
-            rows: Any = self._db.sql(statement + piece, params=parameters)
-            yield rows.to_arrow_table()
+                tests.append(f"({expression.format(**names)}) {comparison} CAST(? AS {type})")
+                constants.append(constant)
+        select, passes = f"SELECT {', '.join(listed)}", " AND ".join(tests)
+        has_values = not _VALUES.isdisjoint([*columns, *[column for column, _, _ in conditions]])
+        is_large = IS_LARGE[view] if has_values and self._has_large else "false"
+        for piece in self._pieces(view, segment, has_values, shards):
+            rows = f"FROM {source} WHERE {is_chosen} AND {piece}"
+            statement = f"{select} {rows} AND NOT {is_large} AND {passes}"
+            yield self._db.sql(statement, params=[*parameters, *constants]).to_arrow_table()
+            if is_large != "false":
+                large = self._db.sql(f"SELECT * {rows} AND {is_large}", params=parameters).to_arrow_table()
+                for part in filter(len, with_large(self._db, large)):
+                    self._db.register("large_rows", part)
+                    statement = f"{select} FROM large_rows AS {view} WHERE {passes}"
+                    yield self._db.sql(statement, params=constants).to_arrow_table()
 
-    def _pieces(
-        self, view: str, segment: Segment, columns: Sequence[str], shards: Sequence[ShardBounds]
-    ) -> Iterator[str]:
+    @cached_property
+    def _has_large(self) -> bool:
+        has_table = scalar(self._db, "SELECT count(*) FROM duckdb_tables() WHERE table_name = 'large'")
+        return bool(has_table and self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
+
+    def _pieces(self, view: str, segment: Segment, has_values: bool, shards: Sequence[ShardBounds]) -> Iterator[str]:
         """Yield conditions that divide the rows of the segment's space into pieces."""
         if view in ("oplog", "txns"):
             lots = self._db.execute(
@@ -130,13 +146,12 @@ class Scans:
         elif view == "locks" or _are_few_keys(shards):
             yield "true"
         else:
-            has_values = "value" in columns or "value_text" in columns
             yield from self._kv_pieces(segment.table, has_values)
 
     def _kv_pieces(self, source: str, has_values: bool) -> Iterator[str]:
-        last = scalar(self._db, f"SELECT max(rowid) FROM {source}")
-        start, rows = 0, FIRST_ROWS
-        while last is not None and start <= last:
+        start, last = self._db.execute(f"SELECT min(rowid), max(rowid) FROM {source}").fetchall()[0]
+        rows = FIRST_ROWS
+        while start is not None and start <= last:
             piece = f"rowid >= {start} AND rowid < {start + rows}"
             if has_values and rows > 1:
                 sizes = f"SELECT sum(value_bytes) FROM {source} WHERE {piece}"
@@ -144,7 +159,8 @@ class Scans:
                     rows //= 2
                     continue
             yield piece
-            start += rows
+            # Overwrites leave gaps between rowids, which may be much wider than the table.
+            start = scalar(self._db, f"SELECT min(rowid) FROM {source} WHERE rowid >= {start + rows}")
             rows = min(2 * rows, PIECE_ROWS)
 
 

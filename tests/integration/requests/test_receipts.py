@@ -133,19 +133,21 @@ async def test_a_committed_write_stays_committed_under_the_next_primary(cluster:
 # ---- reads at ONE ----
 
 
-async def seen_everywhere(db: bus_kv.Client) -> None:
-    """Wait until every replica returns v for key k. Backups learn of a commit slightly later."""
+async def seen_everywhere(db: bus_kv.Client, text: str = "v") -> None:
+    """Wait until every replica returns the text for key k. Backups learn of a commit slightly later."""
 
     async def is_seen() -> bool:
         entries = [await db.get("k", consistency="one") for _ in range(READS)]
         assert all(entry.read is not None for entry in entries)
-        return {entry.text for entry in entries} == {"v"}
+        return {entry.text for entry in entries} == {text}
 
     await until(is_seen)
 
 
 @in_module
 async def test_every_replica_answers_reads_at_one(shared: Cluster, kv: bus_kv.Client) -> None:
+    await kv.put("k", "older", consistency="all")  # another test may have written v
+    await seen_everywhere(kv, "older")
     receipt = await kv.put("k", "v", consistency="all")
     ops, nodes = [{"op": "get", "key": "k"}], set[str]()
     for _ in range(READS):

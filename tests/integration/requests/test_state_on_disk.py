@@ -191,7 +191,7 @@ async def test_data_larger_than_the_cache_is_read_back(nats_url: str, tmp_path: 
         await db.put_many(dict.fromkeys(values, b"former"))
         for at in range(0, len(values), 500):
             await db.put_many([*values.items()][at : at + 500])
-            await db.count()  # waits until all of it is on disk
+            await db.sql("SELECT count(*) FROM kv")  # waits until all of it is on disk
         await cluster.stop("n1")
         cluster.start_node("n1", *LITTLE_MEMORY)
         await cluster.wait_healthy()

@@ -300,7 +300,7 @@ async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Cl
 async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, cache_bytes=1) as cluster, connect(cluster) as db:
         await db.put("large", b"v" * 700_000)
-        assert await db.count() == 1  # flushes
+        await db.sql("SELECT count(*) FROM kv")  # flushes
         watch = db.watch(key="large", values=True)
         assert len(await watch.fetch()) == 1
         assert watch.is_current
@@ -328,7 +328,7 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
 
         async def is_deleted() -> bool:
             await db.put("later", "1")
-            assert await db.count()  # flushes
+            await db.sql("SELECT count(*) FROM kv")  # flushes
             await cluster.stop("n1")
             cluster.restart("n1")  # retention runs at the start
             await cluster.wait_healthy()

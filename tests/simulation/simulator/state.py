@@ -150,6 +150,9 @@ class Group:
         return len(keys), sum(len(key) - PREFIX_BYTES + len(self.rows[key][1][0]) for key in keys)
 
     def _write(self, flush: Flush) -> None:
+        changes = [pair for logged in flush.batches for pair in zip(logged.batch.keys, logged.outcomes, strict=True)]
+        if twice := (self.rows.keys() & flush.records) - {key for key, o in changes if o in (b.REPLACED, b.DELETED)}:
+            raise Violation(f"F1: group {flush.group} creates {twice}, which the disk has")
         for key, record in flush.records.items():
             if record is None:
                 self.rows.pop(key, None)

@@ -192,29 +192,6 @@ def test_a_group_that_was_never_flushed_is_empty(state: State) -> None:
     assert "none" not in state.store.clients()
 
 
-def test_a_page_is_read_in_smaller_pieces_where_memory_is_short() -> None:
-    asked: list[int] = []
-
-    def piece(after: Any, count: int) -> list[Any]:
-        asked.append(count)
-        if count > 3:
-            raise duckdb.OutOfMemoryException("no memory")
-        first = after[0] + 1 if after else 0
-        return [(n,) for n in range(first, min(first + count, 10))]
-
-    rows = state_queries.read_page(piece, 100, 50, MANY_BYTES, lambda row: 1)
-    assert rows == [(n,) for n in range(10)]
-    assert asked[:5] == [50, 25, 12, 6, 3]
-
-
-def test_a_row_that_exceeds_memory_is_an_error() -> None:
-    def piece(after: Any, count: int) -> list[Any]:
-        raise duckdb.OutOfMemoryException("no memory")
-
-    with pytest.raises(duckdb.OutOfMemoryException):
-        state_queries.read_page(piece, 4, 4, MANY_BYTES, lambda row: 1)
-
-
 # ---- a walk over all keys ----
 
 

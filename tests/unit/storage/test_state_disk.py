@@ -306,9 +306,9 @@ logging.disable()
 nodes.storage.state.store.CHECKPOINT_RETRY_S = 0.0
 state = State(Path(args[0]), checkpoint_wal_bytes=int(args[1]))
 writer = Writer()
+state.do(writer.flush(puts([b"first"])))
 unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)
-resource.setrlimit(resource.RLIMIT_FSIZE, (2_000_000, unlimited[1]))
-done = writer.on_disk
+resource.setrlimit(resource.RLIMIT_FSIZE, (state.store.path.stat().st_size + 1_000_000, unlimited[1]))
 for n in range(1000):
     done = len(writer.on_disk.kv)
     state.store.submit(writer.flush(puts([b"%d-%d" % (n, i) for i in range(100)], b"v" * 500)))

@@ -1,0 +1,205 @@
+"""Large values, the conversion to format 2, the list of the oplog's keys, and maintenance that fails."""
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pyarrow.parquet as pq
+import pytest
+
+from bus_kv.core.disk import ChangesRead, Drop, HistoryOf, SaveRecords
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.ranges import PREFIX_BYTES
+from nodes.storage.state import conversion, history, store, values
+from nodes.storage.state.file import StateFile
+from tests.support.maps import WHOLE
+from tests.support.slow import slow
+from tests.support.state import INCARNATION, RandomWriter, State, Writer, puts, tokens, transfer
+
+SIZES = (0, 3, values.INLINE_BYTES_MAX, values.INLINE_BYTES_MAX + 1, 5 * values.PIECE_BYTES, 70_001)
+MB = 1_000_000
+
+
+@pytest.fixture
+def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each chore after each flush, and again and again in between."""
+    for name in ("IDLE_S", "RETENTION_INTERVAL_S", "LISTING_INTERVAL_S", "CHORE_RETRY_S", "CHECKPOINT_RETRY_S"):
+        monkeypatch.setattr(store, name, 0.0)
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(values, "BATCH_BYTES", 100_000)
+    monkeypatch.setattr(values, "NAMES_MAX", 7)
+    monkeypatch.setattr(conversion, "STEP_BYTES", 400_000)
+
+
+def filled(directory: Path, flushes: int = 4, **settings: Any) -> tuple[State, RandomWriter]:
+    state, writer = State(directory, **settings), RandomWriter(1, SIZES)
+    for _ in range(flushes):
+        state.ask(writer.next_flush())
+    return state, writer
+
+
+def settle(state: State, writer: Writer) -> None:
+    """Return after a round of maintenance, which comes between two flushes."""
+    for _ in range(2):
+        state.ask(writer.flush(puts(tokens(b"settle"))))
+
+
+def versions(state: State, key: bytes) -> Iterator[tuple[Any, ...]]:
+    """Yield (epoch, seq, value) from pages of a key's history."""
+    before = None
+    while rows := state.ask(HistoryOf(1, "g1", key, before, 40, 50_000)):
+        yield from [(epoch, seq, value) for epoch, seq, _, value, *_ in rows]
+        before = rows[-1][:2]
+
+
+def assert_every_read_agrees(state: State, writer: Writer) -> None:
+    kv, oplog, mark = writer.on_disk.kv, writer.on_disk.oplog, writer.on_disk.mark
+    assert state.contents("g1") == writer.on_disk
+    assert state.records([*kv]) == sorted((key, *record) for key, record in kv.items())
+    assert [head[:2] for head in state.heads()] == sorted((key, len(record[0])) for key, record in kv.items())
+    records = sorted([key[PREFIX_BYTES:], record[0]] for key, record in kv.items())
+    assert sorted(state.view("kv", "key", "value")) == records
+    assert sorted(state.view("kv", "value")) == sorted(record[1:] for record in records)
+    assert sorted(state.view("oplog", "seq", "value")) == [[row[1], row[5]] for row in oplog]
+    (path,) = state.ask(SaveRecords(1, "g1", {}))
+    assert sorted([row["key"], row["value"]] for row in pq.read_table(path).to_pylist()) == records
+    for key in {row[4] for row in oplog[:8]}:
+        assert [*versions(state, key)] == [(row[0], row[1], row[5]) for row in oplog[::-1] if row[4] == key]
+    changes, after = [], (0, 0)
+    while rows := state.ask(ChangesRead(1, "g1", WHOLE, (b"", None), after, (mark.epoch, mark.last), 99, MB))[1:]:
+        changes, after = changes + [row[:4] for row in rows], rows[-1][:2]
+    assert changes == [(row[0], row[1], row[4], row[5]) for row in oplog]
+
+
+@pytest.mark.usefixtures("small_steps")
+def test_values_of_any_size_are_read_back_and_copied(tmp_path: Path) -> None:
+    source, writer = filled(tmp_path / "source")
+    target = State(tmp_path / "target")
+    with closing(source.store), closing(target.store):
+        assert_every_read_agrees(source, writer)
+        transfer(source, target, writer.on_disk.mark, chunk_bytes=500_000)
+        assert_every_read_agrees(target, writer)
+        # A record and its oplog row share the value.
+        large = [len(row[5]) for row in writer.on_disk.oplog if len(row[5] or b"") > values.INLINE_BYTES_MAX]
+        for state in (source, target):
+            assert state.fetch("SELECT sum(octet_length(piece)) FROM state.pieces") == [(sum(large),)]
+
+
+@pytest.mark.usefixtures("hurried")
+def test_a_large_value_is_deleted_with_its_last_row(tmp_path: Path) -> None:
+    state, writer = State(tmp_path, oplog_keep_s=1), Writer()
+    with closing(state.store):
+        for time_ms, value in ((1000, b"a" * 9000), (2000, b"b" * 8000)):
+            state.ask(writer.flush(puts(tokens(b"k"), value), time_ms=time_ms))
+        for time_ms in range(60_000, 60_003):
+            state.ask(writer.flush(puts(tokens(b"small")), time_ms=time_ms))
+        assert state.fetch("SELECT sum(octet_length(piece)) FROM state.pieces") == [(8000,)]
+        assert state.records(tokens(b"k"))[0][1] == b"b" * 8000
+        state.ask(Drop(1, "g1"))
+        settle(state, Writer("g2"))
+        assert state.fetch("SELECT count(*) FROM (SELECT 1 FROM state.large UNION ALL SELECT 1 FROM state.pieces)") == [
+            (0,)
+        ]
+
+
+def written_bytes() -> int:
+    return int(Path("/proc/self/io").read_text().split("wchar: ")[1].split()[0])
+
+
+@pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux")
+@pytest.mark.parametrize(("count", "size"), [(90, MB), slow(640, MB), slow(1500, MB // 10)])
+def test_large_values_need_little_memory_and_are_not_written_again(tmp_path: Path, count: int, size: int) -> None:
+    state, writer = State(tmp_path, memory_mb=64, checkpoint_wal_bytes=1), Writer()
+    chance, keys, at_once = random.Random(1), tokens(*[b"%d" % i for i in range(count)]), 30 * MB // size
+    with closing(state.store):
+        for at in range(0, count, at_once):
+            some = keys[at : at + at_once]
+            state.ask(writer.flush(b.Batch(bytes([b.PUT]) * len(some), some, [chance.randbytes(size) for _ in some])))
+        state.wait_checkpointed("g1", count)
+        before = written_bytes()
+        state.ask(writer.flush(puts(keys[:1], b"ten bytes.")))
+        state.wait_checkpointed("g1", count + 1)
+        assert written_bytes() - before < 20 * MB
+        assert state.store.path.stat().st_size < 1.5 * count * size + 20 * MB
+        assert state.records(keys) == sorted((key, *record) for key, record in writer.on_disk.kv.items())
+        assert state.maintenance.empty()
+        assert state.failures.empty()
+
+
+# ---- format 2 ----
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_steps")
+def test_a_conversion_goes_on_after_any_step(tmp_path: Path) -> None:
+    state, writer = filled(tmp_path, flushes=3, format=lambda: 1)
+    steps = 0
+    while not state.store._file.is_converted:
+        state.store.close()
+        with closing(StateFile(tmp_path, INCARNATION, 64)) as file:
+            for _ in zip(range(3), conversion.convert(file), strict=False):
+                steps += 1
+        state = State(tmp_path, format=lambda: 1)  # does not convert by itself
+        state.ask(writer.flush(puts(tokens(b"step %d" % steps), bytes(5000))))
+        assert_every_read_agrees(state, writer)
+    assert steps > 6
+    for table in ("oplog", "kv_1"):
+        assert state.fetch(f"SELECT max(octet_length(value)) FROM state.{table}") == [(values.INLINE_BYTES_MAX,)]
+    state.store.close()
+
+
+@pytest.mark.usefixtures("hurried", "small_steps")
+def test_the_state_keeps_format_1_until_the_upgrade_is_finished(tmp_path: Path) -> None:
+    formats = [1]
+    state, writer = filled(tmp_path, flushes=2, format=lambda: formats[-1])
+    with closing(state.store):
+        assert not state.store._file.has_pieces
+        formats.append(2)
+        for _ in range(100):
+            if not state.store._file.is_converted:
+                state.ask(writer.flush(puts(tokens(b"meanwhile"), bytes(5000))))
+        assert state.store._file.is_converted
+        assert_every_read_agrees(state, writer)
+
+
+# ---- maintenance ----
+
+
+@pytest.mark.usefixtures("hurried")
+def test_history_finds_versions_in_listed_lots_and_in_newer_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "RUN_ROWS", 7)
+    monkeypatch.setattr(history, "LOTS_AT_FIRST", 1)
+    state, writer = State(tmp_path), Writer()
+    with closing(state.store):
+        for number in range(13):
+            state.ask(writer.flush(puts(tokens(b"always", b"%d" % (number % 3)), b"%d" % number)))
+        assert state.fetch("SELECT count(DISTINCT lot) FROM state.key_lots") == [(12,)]
+        for key, numbers in ((b"always", range(12, -1, -1)), (b"1", (10, 7, 4, 1)), (b"never", ())):
+            assert [int(value) for *_, value in versions(state, *tokens(key))] == [*numbers]
+
+
+@pytest.mark.usefixtures("hurried")
+def test_maintenance_that_keeps_failing_is_reported_until_it_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail() -> None:
+        raise duckdb.OutOfMemoryException("could not allocate a block")
+
+    state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
+    with closing(state.store):
+        state.ask(writer.flush(puts([b"a"])))
+        with monkeypatch.context() as patch:
+            patch.setattr(state.store._file, "checkpoint", fail)
+            state.ask(writer.flush(puts([b"b"])))
+            assert state.maintenance.get(timeout=60).reason == "the checkpoint fails: could not allocate a block"
+        while state.maintenance.get(timeout=60).reason:
+            pass
+        assert state.contents("g1") == writer.on_disk
