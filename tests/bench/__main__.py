@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -33,6 +34,7 @@ from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.move import measure_moves
 from tests.bench.rounds import Experiment
+from tests.bench.size import measure_size
 from tests.bench.sql import measure_sql
 from tests.bench.under_load import measure_clients, measure_overload
 from tests.bench.watch import measure_watchers
@@ -56,6 +58,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "move-far": (partial(measure_moves, is_far=True), _PUT),
     "sql": (measure_sql, _PUT),
     "backup": (measure_backup, _PUT),
+    "size": (measure_size, _PUT),
     "failover": (measure_failovers, _PUT),
 }
 """Name -> the measurement, and the workloads that it can run."""
@@ -78,6 +81,9 @@ async def experiment(
     keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
     groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards")] = 0,
     watchers: Annotated[int, typer.Option(min=1, max=5000, help="for watchers")] = 300,
+    small_keys: Annotated[int, typer.Option(min=10, help="for size")] = 100_000,
+    cache_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
+    memory_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
 ) -> None:
     """Run one experiment in a private cluster. Comparisons alternate between their sides, and show medians (min–max).
 
@@ -98,6 +104,8 @@ async def experiment(
     - move-far: like move, once, to other nodes.
     - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
     - backup: a backup and a restore of all keys, and write latency with and without cuts.
+    - size (Linux): a node with --keys keys against one with --small-keys. It shows the CPU time per call, disk, memory,
+      and the time from kill -9 until the node answers again.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
       an acknowledgement, and the share of the later puts that get one.
 
@@ -109,6 +117,7 @@ async def experiment(
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sql --keys 3000000`
+    - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
     """
     if name not in EXPERIMENTS:
         raise UsageError(f"there is no experiment {name!r}; choose from: {', '.join(EXPERIMENTS)}")
@@ -125,7 +134,7 @@ async def experiment(
         raise UsageError(f"{name} picks keys uniformly: omit --distribution")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
-    if name in ("idle", "watchers") and not cpu.is_available():
+    if name in ("idle", "watchers", "size") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
 
     workloads = possible if workload is Workload.ALL else [workload]
@@ -133,6 +142,7 @@ async def experiment(
     plan = Experiment(
         workloads, callers, keys, value_bytes, distribution, timing, rounds, shards, keyspaces, groups, watchers
     )
+    plan = replace(plan, small_keys=small_keys, knobs={"cache_bytes": cache_mb << 20, "memory_mb": memory_mb})
     with set_up(call, data, nodes) as setup:
         rows = await measure(plan, setup)
     call.out.document({"plan": plan, "rows": rows})

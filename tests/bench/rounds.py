@@ -12,7 +12,7 @@ from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Plan, in_chunks
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
     from bus_kv.client.client import Client
@@ -32,6 +32,8 @@ class Experiment(Plan):
     groups: int = 0
     """The numbers of shards, keyspaces and groups to compare with a single one."""
     watchers: int = 0
+    small_keys: int = 0
+    knobs: Mapping[str, float] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +78,12 @@ async def in_turn(first: Round, second: Round, rounds: int) -> list[tuple[Result
 
 
 @asynccontextmanager
-async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[LocalCluster, Client]]:
+async def private_cluster(
+    folder: Path, nodes: int, knobs: Mapping[str, float] | None = None
+) -> AsyncIterator[tuple[LocalCluster, Client]]:
     """Start a cluster with one group and no automatic splits. Yield it with a client. Raises ClusterError."""
     async with (
-        LocalCluster(folder, nodes=nodes, knobs=FIXED_LAYOUT) as cluster,
+        LocalCluster(folder, nodes=nodes, knobs={**FIXED_LAYOUT, **(knobs or {})}) as cluster,
         bus_kv.connect(options=cluster.connection) as db,
     ):
         await db.admin("config", {"split_mb": 0})

@@ -31,6 +31,11 @@ def cpu_s(pid: int) -> float:
     return _read(_PROC / str(pid) / "stat")[1]
 
 
+def peak_bytes(pid: int) -> int:
+    """Return the largest resident memory that a process has had. Raises OSError if the process is gone."""
+    return int((_PROC / str(pid) / "status").read_text().split("VmHWM:")[1].split()[0]) << 10
+
+
 def cpu_by_thread_s(pid: int) -> dict[str, float]:
     """Return the CPU time of the live threads by kind. Raises OSError if the process is gone.
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
-from pathlib import Path
 
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
-from bus_kv.tools.bench.cpu import cpu_s
+from bus_kv.tools.bench.cpu import cpu_s, peak_bytes
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Plan, Rows, Setup
 
 SINGLE_WRITES_MAX = 2000
@@ -46,7 +44,7 @@ async def measure_sizing(plan: Plan, setup: Setup) -> Rows:
             await asyncio.gather(*[write(range(i, count, callers)) for i in range(callers)])
             await db.sql("SELECT count(*) FROM kv")  # waits for a flush
             used_s = {role: cpu_s(pid) - before_s[role] for role, pid in pids.items()}
-            sizes = {"peak RAM": _peak_bytes(pids["primary"])}
+            sizes = {"peak RAM": peak_bytes(pids["primary"])}
             for kind in ("log", "state"):
                 sizes[kind] = sum(file.stat().st_size for file in (cluster.folder / primary).glob(f"{kind}.*"))
             rows.append(
@@ -55,8 +53,3 @@ async def measure_sizing(plan: Plan, setup: Setup) -> Rows:
                 | {f"{kind} MB": round(size / 1e6, 1) for kind, size in sizes.items()}
             )
         return rows
-
-
-def _peak_bytes(pid: int) -> int:
-    (kilobytes,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(kilobytes) * 1024
