@@ -172,12 +172,12 @@ class Context:
     @property
     def strains(self) -> list[str]:
         """Problems that an operator has to mend, although the node still serves."""
-        strains = [
-            "has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
-        ] * self.replicas.is_full
-        return strains + (
-            [f"cannot maintain its state: {self.maintenance_failure}"] if self.maintenance_failure else []
-        )
+        strains = []
+        if self.replicas.is_full:
+            strains.append("has no memory for new keys: delete keys, raise its --memory-mb, or add nodes")
+        if self.maintenance_failure:
+            strains.append(f"cannot maintain its state: {self.maintenance_failure}")
+        return strains
 
     def cannot_write(self) -> BusKVError:
         return ShardUnavailable(f"node {self.config.id} {self.trouble}; send it again")

@@ -2,7 +2,7 @@
 
 The snapshot is the primary's state up to the mark that it had at the first request. Flushes continue while the chunks
 are read. The chunks omit later writes, which follow in the log. The learner writes the mark last, so a learner that
-dies during the transfer starts again from nothing.
+dies during the transfer starts again from nothing. It asks for the next chunk while it still writes earlier ones.
 
 Parts that the group has given and the primary still has are copied in the same way, before the mark. If the group gives
 or takes a part while its own chunks are read, the transfer restarts.
@@ -13,6 +13,7 @@ reports that in its heartbeat, leaves the configuration and returns as a learner
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
     """`Membership.replace`."""
 
+UNWRITTEN_CHUNKS_MAX = 4
+
 
 @dataclass(slots=True)
 class _Transfer:
@@ -52,6 +55,8 @@ class _Transfer:
     next_parts: list[str] = field(default_factory=list)
     cursor: Any = None
     """Start of the next chunk."""
+    steps: deque[Load | Drop | Callable[[_Transfer], None]] = field(default_factory=deque)
+    """Writes, and what follows them, in order. The first one is in progress."""
     request_number: int = 0
     """Number of the request in flight. Replies to earlier requests are ignored."""
 
@@ -166,7 +171,7 @@ class Snapshots(TimedComponent):
         self.timers.stop(group)
         transfer.request_number += 1
         if is_part_gone:  # its gain is committed, so snapshots of the taker contain its rows
-            return self._write(transfer, [Drop(0, transfer.part)], self._next_part)
+            return self._queue(transfer, Drop(0, transfer.part), self._next_part)
         return self._on_chunk(transfer, mark_of(reply["mark"]), reply)
 
     def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: dict[str, Any]) -> None:
@@ -175,12 +180,11 @@ class Snapshots(TimedComponent):
         loads = [Load(0, name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
         loads += [Load(0, name, reply["table"], reply["chunk"])] if mark.last else []
         transfer.cursor = reply["place"] if mark.last else None
-        on_done = partial(self._pause, len(reply["chunk"])) if transfer.cursor else self._next_part
+        go_on = partial(self._write_chunk, transfer, loads, len(reply["chunk"]))
+        if transfer.part and transfer.cursor:
+            return go_on()
         if transfer.part:
-            if not transfer.cursor:
-                loads.append(Load(0, name, "", b"", mark))
-                on_done = partial(self._on_part_written, mark)
-            return self._write(transfer, loads, on_done)
+            return self._queue(transfer, *loads, Load(0, name, "", b"", mark), partial(self._on_part_written, mark))
 
         transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
         if transfer.mark is None:  # the first chunk: discard the log before touching the state
@@ -191,28 +195,43 @@ class Snapshots(TimedComponent):
             # accepts no entries, so the replica cannot become a member during the transfer.
             base_seq = max(mark.last, log.applied_seq, log.base_seq, 1)
             transfer.replica = self._replace(transfer.replica, Mark(), (), base_seq)
-            return self._node.when_durable(partial(self._write, transfer, loads, on_done))
+            return self._node.when_durable(go_on)
         transfer.replica.copied = _fraction_before(transfer.cursor)
         if _spans_hand_over(transfer.mark, mark):
             return self.abort(name)
-        return self._write(transfer, loads, on_done)
+        return go_on()
 
-    def _write(
-        self,
-        transfer: _Transfer,
-        loads: Sequence[Load | Drop],
-        on_done: Callable[[_Transfer], None],
-        _rows: Sequence[Any] = (),
-        failure: str | None = None,
-    ) -> None:
-        """Execute `loads` one at a time, then call `on_done`. Stop if the transfer is aborted."""
+    def _write_chunk(self, transfer: _Transfer, loads: list[Load], chunk_bytes: int) -> None:
+        """Write a chunk, and request the next one as soon as few enough are unwritten."""
         if self._transfers.get(transfer.replica.id) is not transfer:
             return None
-        if failure is not None:  # unreadable despite its checksum; the next catch-up starts over
-            return self.abort(transfer.replica.id)
-        if not loads:
-            return on_done(transfer)
-        return self._node.query_disk(loads[0], partial(self._write, transfer, loads[1:], on_done))
+        if not transfer.cursor:
+            return self._queue(transfer, *loads, self._next_part)
+        self._queue(transfer, *loads)
+        if len(transfer.steps) < UNWRITTEN_CHUNKS_MAX:
+            return self._pause(chunk_bytes, transfer)
+        return transfer.steps.insert(1, partial(self._pause, chunk_bytes))
+
+    def _queue(self, transfer: _Transfer, *steps: Load | Drop | Callable[[_Transfer], None]) -> None:
+        is_idle = not transfer.steps
+        transfer.steps += steps
+        if is_idle:
+            self._begin_step(transfer)
+
+    def _begin_step(self, transfer: _Transfer) -> None:
+        if not transfer.steps or self._transfers.get(transfer.replica.id) is not transfer:
+            return None
+        if isinstance(step := transfer.steps[0], Load | Drop):
+            return self._node.query_disk(step, partial(self._end_step, transfer))
+        step(transfer)
+        return self._end_step(transfer, [], None)
+
+    def _end_step(self, transfer: _Transfer, _rows: list[Any], failure: str | None) -> None:
+        transfer.steps.popleft()
+        if failure is None:
+            self._begin_step(transfer)
+        elif self._transfers.get(transfer.replica.id) is transfer:
+            self.abort(transfer.replica.id)  # unreadable despite its checksum; the next catch-up starts over
 
     def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
         """Delay the next request, to leave capacity for clients."""
@@ -234,7 +253,7 @@ class Snapshots(TimedComponent):
         if not transfer.mark.last:  # the source has flushed nothing, so its log is complete
             return self._finish(transfer, [], None)
         transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
-        return self._write(transfer, [Load(0, group, "", b"", transfer.mark)], self._read_clients)
+        return self._queue(transfer, Load(0, group, "", b"", transfer.mark), self._read_clients)
 
     def _read_clients(self, transfer: _Transfer) -> None:
         self._node.query_disk(ClientsOf(0, transfer.replica.id), partial(self._finish, transfer))
@@ -247,7 +266,7 @@ class Snapshots(TimedComponent):
         if failure is not None or not self._may_continue(transfer):
             return self.abort(group)
         assert transfer.mark is not None
-        assert group not in self.timers, "no request is in flight while chunks are written"
+        assert group not in self.timers, "no request follows the last chunk"
         del self._transfers[group]
         replica = self._replace(transfer.replica, transfer.mark, clients, transfer.mark.last)
         replica.log.whole_seq = transfer.whole_seq

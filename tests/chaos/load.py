@@ -42,6 +42,8 @@ _SHARES = {"get": 40, "put": 36, "put if version": 12, "put if absent": 4, "dele
 _BATCH_SHARE, _PREFIX_SHARE = 0.12, 0.02
 """Fractions of a plain client's requests that are batches and delete_prefix requests, respectively."""
 _BATCH_KEYS_MAX = 5
+_LARGE_SHARE, _LARGE_BYTES = 0.02, (4000, 4001, 9000, 40_000)
+"""Some values are near or above the size from which a node stores them in pieces."""
 _SLOW_CALLS_PER_S, _LIGHT_CALLS_PER_S = 480, 100
 _CANCELLED_SHARE, _CLOSED_SHARE = 0.05, 0.002
 """Fractions of the Python client's puts that are cancelled, and whose client is closed while they are in flight."""
@@ -277,7 +279,7 @@ class Load:
             key,
             now_ns,
             level,
-            value.encode(),
+            value.encode().ljust(rng.choice(_LARGE_BYTES) if rng.random() < _LARGE_SHARE else 0, b"."),
             if_absent=kind == "put if absent",
             if_version=condition,
             shard=shard,

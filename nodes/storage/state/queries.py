@@ -141,7 +141,7 @@ class Reader:
         if is_part(query.group) and not (mark.last and self._holding.number):
             raise NoPart(f"it has no part {query.group}; restart the snapshot")
         with self._transaction():
-            return self._chunks.read(self._holding, mark, query)
+            return self._chunks.read(self._holding, query)
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()

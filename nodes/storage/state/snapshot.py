@@ -1,35 +1,35 @@
 """Reads the snapshot of a group or a part in chunks, and decodes the chunks on the receiving node.
 
-A chunk is an Arrow IPC stream without the columns that are local to one file. Each table is read in *sections*:
-records by key hash, history and requests by version. A section may cost a table scan, so it fills many chunks and
-its remainder is cached. A cursor is valid without the cache, so a lost chunk can be read again, even after flushes.
+A chunk is a compressed Arrow IPC stream without the columns that are local to one file. Each table is read in
+*sections* of consecutive versions. Rows are appended in about that order, so DuckDB skips all other row groups. A
+section fills several chunks, and its remainder is cached. A cursor is valid without the cache, so a lost chunk can be
+read again, even after flushes.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 
-from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, scalar, up_to
+from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, up_to
 from nodes.storage.state.layout import records_in
 from nodes.storage.state.values import IS_LARGE, with_large
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.disk import Load, Mark, SnapshotRead
+    from bus_kv.core.disk import Load, SnapshotRead
     from nodes.storage.state.layout import Position, Scope
 
 SECTION_BYTES = 8 << 20
 SECTION_SEQS = 1024
-SECTION_RUNS = 32
-SECTION_ROWS = 65_536
-"""A section of requests covers SECTION_RUNS runs of SECTION_SEQS seqs, or fewer if they reach SECTION_ROWS."""
+"""Sections end at the last version of a lot, or of a run of this many seqs."""
 REMAINDERS_MAX = 4
 """Cached remainders, and thus the number of snapshots that can be read concurrently at full speed."""
 _ORDER = {
-    "kv": ("key",),
+    "kv": ("epoch", "seq", "key"),
     "oplog": ("epoch", "seq"),
     "traces": ("epoch", "seq"),
     "txns": ("epoch", "seq", "place"),
@@ -42,15 +42,17 @@ what retention deletes meanwhile."""
 TABLES = tuple(_ORDER)
 _LOCAL = ("space", "lot", "owner", "key_hash")
 _SENT = f"COLUMNS(lambda name: name NOT IN {_LOCAL})"
-_LAST_PLACE = 2**31 - 1
+_ROW_BYTES = {
+    "kv": f"{OPERATION_BYTES} + octet_length(key) + value_bytes",
+    "requests": f"{OPERATION_BYTES} + octet_length(digests) + coalesce(octet_length(told), 0)",
+}
 
 
 class _Cursor(NamedTuple):
     table: str
     section: int
     sections: int
-    """Number of sections, fixed at the start of a table because the data may grow. It partitions the records. For
-    other tables it only indicates progress."""
+    """These two only indicate progress."""
     after: list[Any] | None
     """Sort key after which reading continues, or its first columns."""
 
@@ -61,79 +63,87 @@ class ChunkReader:
     def __init__(self, db: DuckDBPyConnection) -> None:
         self._db = db
         self._remainders: dict[str, tuple[Scope, Any, _Cursor | None]] = {}
+        self._ends: dict[tuple[int, str, Position], list[Position]] = {}
+        """The ends of the sections, by owner, table and mark. Outdated ones only make the sections uneven."""
+        self._shrinkage = 1.0
+        """The size of the last chunk over the size of its rows."""
 
-    def read(self, scope: Scope, mark: Mark, query: SnapshotRead) -> list[Any]:
-        """Return [table, chunk, next cursor]."""
-        sections = (mark.data_bytes + OPERATION_BYTES * mark.keys) // SECTION_BYTES + 1
-        cursor = _Cursor(*(query.cursor or ("kv", 0, max(sections, 1), None)))
+    def read(self, scope: Scope, query: SnapshotRead) -> list[Any]:
+        """Return [table, chunk, next cursor]. Call this in a transaction."""
+        cursor = _Cursor(*(query.cursor or ("kv", 0, 1, None)))
         if not scope.number:
             return [cursor.table, b"", None]
-        cached = self._remainders.pop(_cache_key(query, cursor), None)
-        read_by, rows, following = cached or (None, None, None)
+        read_by, rows, following = self._remainders.pop(_cache_key(query, cursor), (None, None, None))
         if read_by is not scope:
-            rows, following = self._read_section(scope, query.last, cursor)
-        chunk, taken = _encode_chunk(rows, query.bytes_max) if rows else (b"", 0)
+            rows, following = self._read_section(scope, (query.last[0], query.last[1]), cursor)
+        chunk, taken = self._encode(rows, query.bytes_max) if rows else (b"", 0)
         if rows and taken < rows.num_rows:
-            reached = rows.slice(taken - 1, 1).select(_ORDER[cursor.table]).to_pylist()[0]
-            cursor = cursor._replace(after=[*reached.values()])
-            self._remainders[_cache_key(query, cursor)] = (scope, rows.slice(taken), following)
-            if len(self._remainders) > REMAINDERS_MAX:
-                del self._remainders[next(iter(self._remainders))]
+            cursor = _after(cursor, rows[:taken])
+            _remember(self._remainders, _cache_key(query, cursor), (scope, rows[taken:], following))
             following = cursor
         return [cursor.table, chunk, following and [*following]]
 
     def _read_section(self, scope: Scope, last: Position, cursor: _Cursor) -> tuple[Any, _Cursor | None]:
         """Return the rows from the cursor to the end of its section, and the cursor after them."""
-        name, section, sections, after = cursor
-        following, wanted = None, "true"
-        if name == "kv":
-            wanted = f"hash(key) % {sections} = {section} AND {up_to(last)}"
-            if section + 1 < sections:
-                following = _Cursor(name, section + 1, sections, None)
-        elif name not in ("forgotten", "clients"):
+        name, after, order = cursor.table, cursor.after, _ORDER[cursor.table]
+        source, wanted = rows_of(scope, name), "true"
+        following = None if name == TABLES[-1] else _Cursor(TABLES[TABLES.index(name) + 1], 0, 1, None)
+        if source is None:
+            return None, following
+        if name not in ("forgotten", "clients"):
             first = (int(after[0]), int(after[1])) if after else (0, 0)
-            end = self._section_end(scope, name, first, last)
-            wanted = between(first, end or last, _ORDER[name][1])
-            if end:
-                start = [*end, _LAST_PLACE] if name == "txns" else [*end]
-                following = _Cursor(name, min(section + 1, sections - 1), sections, start)
-        order, rows = ", ".join(_ORDER[name]), None
+            ends = self._section_ends(scope, name, last)
+            section = bisect_right(ends, first)
+            wanted = between(first, ends[section] if section < len(ends) else last, order[1])
+            if section < len(ends):
+                following = _Cursor(name, section + 1, len(ends) + 1, [*ends[section]])
         if after is not None:
-            wanted += f" AND ({', '.join(_ORDER[name][: len(after)])}) > ({', '.join('?' * len(after))})"
-        if source := rows_of(scope, name):
-            once = f"DISTINCT ON ({order})" if name == "requests" and scope.sources else ""
-            statement = f"SELECT {once} {_SENT} FROM {source} WHERE {wanted} ORDER BY {order}"
-            rows = self._db.sql(statement, params=after or []).to_arrow_table()
-            if name in IS_LARGE:
-                rows = pa.concat_tables([*with_large(self._db, rows)])
-        return rows, following or self._next_table(scope, name)
+            wanted += f" AND ({', '.join(order[: len(after)])}) > ({', '.join('?' * len(after))})"
+        once = f"DISTINCT ON ({', '.join(order)})" if name == "requests" and scope.sources else ""
+        statement = f"SELECT {once} {_SENT} FROM {source} WHERE {wanted} ORDER BY {', '.join(order)}"
+        rows: Any = self._db.sql(statement, params=after or []).to_arrow_table()
+        filled = next(with_large(self._db, rows)) if name in IS_LARGE else rows  # large values end it early
+        return filled, following if filled.num_rows == rows.num_rows else _after(cursor, filled)
 
-    def _section_end(self, scope: Scope, name: str, first: Position, last: Position) -> Position | None:
-        """Return the end of the section that follows `first`, or None if it is the last section."""
-        start = (first[0], first[1] + 1)
-        if name == "requests":
-            statement = (
-                f"SELECT epoch, max(first_seq) FROM {rows_of(scope, name)} "
-                f"WHERE {between(start, last, 'first_seq')} GROUP BY epoch, first_seq // {SECTION_SEQS} "
-                f"WINDOW runs AS (ORDER BY epoch, max(first_seq)) QUALIFY row_number() OVER runs >= {SECTION_RUNS} "
-                f"OR sum(count(*)) OVER runs >= {SECTION_ROWS} ORDER BY ALL LIMIT 1"
-            )
+    def _section_ends(self, scope: Scope, name: str, last: Position) -> list[Position]:
+        """Return the versions at which the sections of a table end, except for the last section."""
+        if (key := (scope.number, name, last)) in self._ends:
+            return self._ends[key]
+        if name in _ROW_BYTES:
+            seq = _ORDER[name][1]
+            sizes = f"SELECT epoch, max({seq}) AS seq, sum({_ROW_BYTES[name]}) AS bytes FROM {rows_of(scope, name)}"
+            runs = f"({sizes} WHERE {up_to(last, seq)} GROUP BY epoch, {seq} // {SECTION_SEQS})"
         elif self._db.execute(f"SELECT 1 FROM state.{name} LIMIT 1").fetchall():
-            statement = (
-                f"SELECT epoch, seq FROM {lots_of(scope)} WHERE {between(start, last)} "
-                f"QUALIFY sum(bytes) OVER (ORDER BY epoch, seq) >= {SECTION_BYTES} ORDER BY ALL LIMIT 1"
-            )
+            runs = f"(FROM {lots_of(scope)} WHERE {up_to(last)})"
         else:
-            return None
-        return next(iter(self._db.execute(statement).fetchall()), None)
+            return []
+        before = f"(sum(bytes) OVER (ORDER BY epoch, seq) - bytes) // {SECTION_BYTES}"
+        statement = f"SELECT max((epoch, seq)) FROM (SELECT *, {before} AS section FROM {runs}) GROUP BY section"
+        ends = sorted({end for (end,) in self._db.execute(statement).fetchall()})[:-1]
+        _remember(self._ends, key, ends)
+        return ends
 
-    def _next_table(self, scope: Scope, name: str) -> _Cursor | None:
-        if name == TABLES[-1]:
-            return None
-        following, size = TABLES[TABLES.index(name) + 1], 0
-        if following == "oplog":
-            size = scalar(self._db, f"SELECT sum(bytes) FROM {lots_of(scope)}")
-        return _Cursor(following, 0, (size or 0) // SECTION_BYTES + 1, None)
+    def _encode(self, rows: Any, bytes_max: int) -> tuple[bytes, int]:
+        """Encode about as many rows as fit, but at least one. Return the chunk and the row count."""
+        count, size = rows.num_rows, rows.nbytes * self._shrinkage
+        while True:
+            if size > bytes_max:
+                count = max(1, int(0.95 * count * bytes_max / size))
+            chunk = encode_rows(rows[:count], "zstd")
+            size = len(chunk)
+            if size <= bytes_max or count == 1:
+                self._shrinkage = min(size / rows[:count].nbytes, 1.0)
+                return chunk.to_pybytes(), count
+
+
+def _after(cursor: _Cursor, rows: Any) -> _Cursor:
+    return cursor._replace(after=[rows[name][-1].as_py() for name in _ORDER[cursor.table]])
+
+
+def _remember(cache: dict[Any, Any], key: object, value: object) -> None:
+    cache[key] = value
+    if len(cache) > REMAINDERS_MAX:
+        del cache[next(iter(cache))]
 
 
 def rows_of(scope: Scope, name: str) -> str | None:
@@ -160,18 +170,6 @@ def lots_of(scope: Scope) -> str:
 
 def _cache_key(query: SnapshotRead, cursor: _Cursor) -> str:
     return repr([query.group, *query.last, *cursor])
-
-
-def _encode_chunk(rows: Any, bytes_max: int) -> tuple[bytes, int]:
-    """Encode about as many rows as fit, but at least one. Return the chunk and the row count."""
-    count, size = rows.num_rows, rows.nbytes
-    while True:
-        if size > bytes_max:
-            count = max(1, int(0.95 * count * bytes_max / size))
-        chunk = encode_rows(rows.slice(0, count))
-        size = len(chunk)
-        if size <= bytes_max or count == 1:
-            return chunk.to_pybytes(), count
 
 
 def encode_rows(rows: Any, compression: str | None = None) -> Any:

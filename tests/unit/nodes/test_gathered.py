@@ -167,7 +167,7 @@ def test_a_snapshot_at_the_last_seq_of_a_column_has_all_its_requests(
     primary: Primary, other: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "SECTION_SEQS", 1)
-    monkeypatch.setattr(snapshot, "SECTION_ROWS", 4)
+    monkeypatch.setattr(snapshot, "SECTION_BYTES", 300)
     first = results(primary.send(column(*WRITES)))
     primary.flush()
     transfer(primary.state, other, primary.store.flusher.mark)

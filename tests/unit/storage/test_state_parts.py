@@ -187,7 +187,6 @@ def test_every_owner_has_its_own_rows(node: Node, seed: int, rounds: int, monkey
     monkeypatch.setattr("nodes.storage.state.store.URGENT_S", seed % 2)
     monkeypatch.setattr(state_file, "SLICE_ROWS", 20)
     monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 4000)
-    monkeypatch.setattr(state_snapshot, "SECTION_RUNS", 3)
     monkeypatch.setattr(state_snapshot, "REMAINDERS_MAX", seed % 3)
     dice = random.Random(seed)
     for _ in range(rounds):

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
     monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 20_000)
+    monkeypatch.setattr(state_snapshot, "SECTION_SEQS", 16)
     state = State(tmp_path / "source")
     yield state
     state.store.close()
@@ -119,7 +120,6 @@ def test_flushes_during_a_snapshot_arrive_with_the_log(source: State, target: St
 
 @pytest.mark.slow
 def test_growth_during_a_snapshot_skips_no_key(source: State, target: State) -> None:
-    """The number of sections must stay fixed. If it followed the size, keys would be skipped."""
     writer, value = Writer(), b"x" * 600
     source.do(writer.flush(puts([f"old-{i}".encode() for i in range(100)], value)))
     mark = writer.on_disk.mark

@@ -1,0 +1,62 @@
+"""A node with little memory: too many keys, and values that total far more than it has."""
+
+import os
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+import bus_kv
+from bus_kv.errors import Overloaded
+from bus_kv.knobs import MEMORY_MB_MIN, Knobs
+from tests.support.cluster import cluster_on, until
+from tests.support.command import DEADLINE_S
+
+pytestmark = pytest.mark.slow
+PATIENT = Knobs(client_timeout_s=DEADLINE_S)
+
+
+async def test_a_full_index_refuses_only_new_keys_until_some_are_deleted(nats_url: str, tmp_path: Path) -> None:
+    async with (
+        cluster_on(nats_url, tmp_path, nodes=1, memory_mb=MEMORY_MB_MIN) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root, knobs=PATIENT) as db,
+    ):
+
+        async def is_reported() -> bool:
+            return any("n1 has no memory for new keys" in reason for reason in (await db.health())["reasons"])
+
+        async def fill() -> None:
+            for number in range(200):
+                await db.put_many({f"{number:03}/{i}".ljust(1000): "" for i in range(1000)})
+
+        async def has_room() -> bool:
+            return not await is_reported()
+
+        await db.put("old", "1")
+        with pytest.raises(Overloaded, match="--memory-mb"):
+            await fill()
+        await until(is_reported)
+        await db.put("old", "2")
+        assert (await db.get("old")).text == "2"
+        await db.delete_prefix("0")
+        await until(has_room)
+        await db.put("new", "1")
+
+
+async def test_values_of_a_megabyte_survive_checkpoints_and_a_crash(nats_url: str, tmp_path: Path) -> None:
+    async with (
+        cluster_on(nats_url, tmp_path, nodes=1, duckdb_memory_mb=64, checkpoint_interval_s=1, cache_bytes=1) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root, knobs=PATIENT) as db,
+    ):
+        digests = {}
+        for key in [b"%03d" % number for number in range(150)]:
+            value = os.urandom(1_000_000)
+            await db.put(key, value)
+            digests[key] = sha256(value).hexdigest()
+        assert dict((await db.sql("SELECT key, sha256(value) FROM kv")).rows) == digests
+        cluster.restart("n1")
+        await cluster.wait_healthy()
+        assert {entry.key: sha256(entry.value or b"").hexdigest() async for entry in db.scan()} == digests
+        await db.put("000", "x")
+        assert [len(past.value or b"") async for past in db.history("000")] == [1, 1_000_000]
+        assert (await db.health())["reasons"] == []
