@@ -210,7 +210,7 @@ class Knobs:
     """Clients whose last request number is remembered after `dedup_window_ms`."""
     expire_batch_operations_max: int = 1000
     """Approximate number of expirations per batch, so that a mass expiry does not delay requests."""
-    index_leaf_keys: int = 96
+    index_leaf_keys: int = 64
     """Keys in one leaf of the index. A look-up decodes them all."""
     index_page_keys: int = 16_320
     """Keys that a replica adds to its index in one turn while it reads them from disk."""

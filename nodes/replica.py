@@ -309,6 +309,8 @@ class Replica:
             wanted &= store.ranges.committed
         if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
             return request.respond(outside(self.id))
+        if query.export:
+            return self._scans.export(query, on_page)
         if level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
             return request.respond(held_by_another())
         if query.erase is not None:

@@ -437,6 +437,22 @@ class SnapshotRead:
 
 
 @dataclass(slots=True)
+class Export:
+    """Read the first records of these tokens with versions in (after, until] -> [chunk, `after` of the next or None].
+
+    The chunk is a compressed Arrow IPC stream with key, value, epoch, seq and expires_at, or empty. Its keys are the
+    user's. The tokens belong to one keyspace.
+    """
+
+    ticket: int
+    group: str
+    ranges: Ranges
+    after: tuple[int, int]
+    until: tuple[int, int]
+    bytes_max: int
+
+
+@dataclass(slots=True)
 class ClientsOf:
     """List the LISTED_CLIENTS_MAX most recent clients, oldest first -> [(client, highest request number)]."""
 
@@ -479,6 +495,8 @@ class Drop:
     group: str
 
 
-PointQuery: TypeAlias = Lookup | KeysIn | RequestsOf | HistoryOf | SnapshotRead | ClientsOf | SaveRecords | ChangesRead
+PointQuery: TypeAlias = (
+    Lookup | KeysIn | RequestsOf | HistoryOf | SnapshotRead | Export | ClientsOf | SaveRecords | ChangesRead
+)
 ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
 Query: TypeAlias = PointQuery | Sql | Feed | ScanStep

@@ -68,10 +68,12 @@ class ScanRequest:
     """Filter on the keys in a hash keyspace, where positions are not in key order."""
     cursor: tuple[str, bytes] | None = None
     """The decoded cursor, (kind, position or key), until `locate` applies it."""
+    export: tuple[b.Version, b.Version] | None = None
+    """Read the records with versions in (after, until] as Arrow, in that order. The bounds are positions at once."""
     verb: str = field(default="scan", init=False)
 
     def to_wire(self) -> dict[str, Any]:
-        return {
+        fields = {
             "start": self.start,
             "end": self.end,
             "limit": self.limit,
@@ -82,6 +84,7 @@ class ScanRequest:
             "keys": self.keys and dict(zip(("start", "end"), self.keys, strict=True)),
             "consistency": self.consistency,
         }
+        return fields | {"export": self.export} if self.export else fields
 
 
 @dataclass(slots=True)
@@ -242,9 +245,12 @@ class _Page(_Range):
     reverse: bool = False
     keys_only: bool = False
     count_only: bool = False
+    export: tuple[VersionField, VersionField] | None = None
 
     def request(self, keyspace: str, consistency: str | None) -> ScanRequest:
         start, end = self.bounds()
+        if self.export:
+            return ScanRequest(keyspace, "quorum", start, end, export=self.export)
         flags = self.reverse, self.keys_only, self.count_only
         return ScanRequest(keyspace, consistency, start, end, self.limit, *flags)
 
@@ -567,6 +573,8 @@ _FORWARD, _REVERSE, _AT_KEY = "f", "r", "k"
 
 def _scan(scan: _Scan, keyspace: str, consistency: str | None) -> ScanRequest:
     request = scan.request(keyspace, consistency)
+    if scan.export and scan != _Scan(start=scan.start, end=scan.end, export=scan.export):
+        raise MalformedRequest("a scan with export takes only start and end")
     if scan.prefix:
         request.start = max(request.start, scan.prefix)
         request.end = _lower_end(request.end, prefix_end(scan.prefix))
@@ -583,7 +591,7 @@ def _scan(scan: _Scan, keyspace: str, consistency: str | None) -> ScanRequest:
 
 def locate(request: ScanRequest, policy: str) -> None:
     """Convert the request's bounds to positions under this keyspace policy, and apply its cursor."""
-    if policy == "hash":
+    if policy == "hash" and not request.export:
         if request.start or request.end is not None:
             request.keys = request.start, request.end
         request.start, request.end = b"", None
@@ -630,8 +638,8 @@ def parse_shard_scan(body: Any) -> ScanRequest:
     if scan.erase is not None:
         request.erase = parse_request_id(":".join(map(str, scan.erase)))
         prefix = request.start + (request.keys[0] if request.keys else b"")
-        if request.count_only or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
-            raise MalformedRequest("erase takes a start that is a key, and no count_only")
+        if request.count_only or request.export or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
+            raise MalformedRequest("erase takes a start that is a key, and no count_only or export")
         request.limit = min(request.limit, knobs.DELETE_PREFIX_KEYS_MAX)
     return request
 

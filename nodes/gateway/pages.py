@@ -19,6 +19,8 @@ class _ScanPage(TypedDict):
     next: bytes | None
     items: NotRequired[list[dict[str, Any]]]
     count: NotRequired[Count]
+    rows: NotRequired[bytes]
+    after: NotRequired[Position | None]
     deleted: NotRequired[Count]
     skipped: NotRequired[bool]
     version: NotRequired[Position | None]
@@ -126,9 +128,8 @@ class Page:
         if isinstance(request, HistoryRequest):
             return {**shaped(fields, _HistoryPage)}
         page = {**shaped(fields, _ScanPage)}
-        wanted = "deleted" if request.erase else "count" if request.count_only else "items"
-        if wanted not in page:
-            raise MalformedRequest(f"a page without {wanted}")
+        if missing := _empty_page(request).keys() - page.keys() - {"version"}:
+            raise MalformedRequest(f"a page without {min(missing)}")
         return page
 
     def result(self, reply: dict[str, Any] | BusKVError) -> dict[str, Any] | BusKVError | None:
@@ -145,11 +146,12 @@ class Page:
             return being_replaced(request.keyspace)
         if isinstance(reply, NoShard):  # no shard overlaps the rest of the range
             self._resume_at, self._groups = None, []
-            empty: dict[str, Any] = {"count": 0} if request.count_only else {"items": []}
-            reply = {"next": None, **({"deleted": 0, "version": None} if request.erase else empty)}
+            reply = {"next": None, **_empty_page(request)}
         if not isinstance(reply, dict):
             return reply
         position = reply.pop("next")
+        if request.export:
+            return reply | {"rest": self._resume_at}
         if not request.erase:
             position = self._resume_at if position is None else position
             reply["cursor"] = None if position is None else make_cursor(request, position)
@@ -170,6 +172,14 @@ class Page:
         if self._skip_group():
             return None
         return {"state": "rolled_back"} if self._is_lost else reply
+
+
+def _empty_page(request: ScanRequest) -> dict[str, Any]:
+    if request.erase:
+        return {"deleted": 0, "version": None}
+    if request.export:
+        return {"rows": b"", "after": None}
+    return {"count": 0} if request.count_only else {"items": []}
 
 
 def _overlap(stretch: Stretch | DeletedRange, request: ScanRequest) -> bool:

@@ -329,7 +329,7 @@ class Requests:
         node = self._node
         if len(self.timers) >= node.knobs.calls_max:
             raise Overloaded("this node has too many pages in progress; send it again")
-        needs_flush = isinstance(query, HistoryRequest) or query.count_only
+        needs_flush = isinstance(query, HistoryRequest) or query.export
         if (node.flush_stalled and needs_flush) or (node.log_stalled and _deletes(request)):
             raise node.cannot_write()
         request.timer = self._last_timer = self._last_timer + 1

@@ -48,7 +48,8 @@ class Cache:
         chunk, offset = self._chunks.get(position >> _OFFSET_BITS), position & CHUNK_BYTES - 1
         if chunk is None:
             return None if length else b""
-        return bytes(chunk[offset : offset + length])
+        value = chunk[offset : offset + length]
+        return value if type(value) is bytes else bytes(value)
 
     def is_old(self, position: int) -> bool:
         """Return whether a value will be evicted soon."""

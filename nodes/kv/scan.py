@@ -1,4 +1,4 @@
-"""Range scans, counts and the history of a key.
+"""Range scans, counts, exports and the history of a key.
 
 A page is read from the index in one turn, so it shows one committed state. If memory lacks some of its values, they
 are looked up, and the page is read again.
@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import HistoryOf, Unread
+from bus_kv.core.disk import Export, HistoryOf, Unread
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
@@ -112,6 +112,26 @@ class Scans:
                 count += sum([not store.is_expired(key, store.table.record_of(key, head)) for key, head in wanted])
                 examined += cost
         return {"count": count, "next": None}
+
+    def export(self, request: ScanRequest, respond: Respond) -> None:
+        """Reply with {"rows", "after", "next"}: a chunk of `Export`, and the version at which the next one begins.
+
+        The chunks together have each record with a version in the request's span, unless it is replaced meanwhile.
+        """
+        assert request.export
+        store, (after, until) = self._store, request.export
+        store.operations += 1
+
+        def on_rows(rows: list[Any], failure: str | None) -> None:
+            if failure is not None:
+                return respond(store.unavailable(failure))
+            return respond({"rows": rows[0], "after": rows[1], "next": None})
+
+        ranges = Ranges.of([(request.start, request.end or ALL_TOKENS[1])])
+        read = partial(store.query_disk, Export(0, store.group, ranges, after, until, store.sizes.page), on_rows)
+        if not ranges:
+            return on_rows([b"", None], None)
+        return read() if (store.flusher.mark.epoch, store.flusher.mark.last) >= until else store.flusher.barrier(read)
 
     def history(self, request: HistoryRequest, respond: Respond) -> None:
         """Reply with a key's versions, newest first: {"key", "versions", "next"}. The next page starts below "next"."""

@@ -10,7 +10,7 @@ of a key cost the index nothing. Writes also go into `dirty`, which becomes `fro
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import cycle, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -44,6 +44,8 @@ RECORD_BYTES = 300
 """Memory of a record in `hot`, without its key and value."""
 HOT_SHARE, HOT_BYTES_MAX = 4, 64 << 20
 """`hot` takes a quarter of the cache, but no more than this: a growing dictionary stalls the event loop."""
+ADMITTED_ONE_IN = 13
+"""Only some gets move a cached record to `hot`. A frequent key soon gets there, and a rare one evicts nothing."""
 STEP_KEYS = 512
 """Keys that are written to the index together. This takes about two milliseconds."""
 
@@ -78,6 +80,7 @@ class Table:
         """Those of them that were created or deleted, or have a TTL."""
         self._urgent_expires_at = NEVER_MS
         self._hot_bytes = self._hot_bytes_max = 0
+        self._admissions = cycle([True] + [False] * (ADMITTED_ONE_IN - 1))
         self.resize(cache_bytes_max)
 
     def resize(self, cache_bytes_max: int) -> None:
@@ -106,11 +109,14 @@ class Table:
         head = self._index.get(key)
         if head is None:
             return UNKNOWN if self.unindexed and self.unindexed.has(key) and key not in self._absent else None
-        record: Any = self.record_of(key, head)
-        if type(record[0]) is bytes:
+        length, epoch, seq, expires_at, position = head
+        if (value := self._cache.get(position, length)) is None:
+            return self.record_of(key, head)
+        record = value, epoch, seq, None if expires_at == NEVER_MS else expires_at
+        if next(self._admissions):
             self.hot[key] = record
-            self._hot_bytes += RECORD_BYTES + len(key) + head[0]
-            if self._cache.is_old(head[4]):
+            self._hot_bytes += RECORD_BYTES + len(key) + length
+            if self._cache.is_old(position):
                 self._behind[key] = None  # appends the value again, so a used one is not evicted
             if self._hot_bytes > self._hot_bytes_max:
                 self._evict()

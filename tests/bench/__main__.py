@@ -142,7 +142,8 @@ async def experiment(
     plan = Experiment(
         workloads, callers, keys, value_bytes, distribution, timing, rounds, shards, keyspaces, groups, watchers
     )
-    plan = replace(plan, small_keys=small_keys, knobs={"cache_bytes": cache_mb << 20, "memory_mb": memory_mb})
+    knobs = {"cache_bytes": cache_mb << 20, "memory_mb": memory_mb}
+    plan = replace(plan, small_keys=small_keys, knobs={name: value for name, value in knobs.items() if value})
     with set_up(call, data, nodes) as setup:
         rows = await measure(plan, setup)
     call.out.document({"plan": plan, "rows": rows})

@@ -9,9 +9,8 @@ import pytest
 from nodes.groups import cut as pauses
 from nodes.groups.cut import Pauses
 from nodes.kv.store import Store
-from tests.simulation.planted.search import run_with
+from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator.run import run
-from tests.simulation.simulator.world import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,5 +70,4 @@ def test_the_check_catches_a_planted_bug(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    with pytest.raises(Violation, match=r"B1|transactions"):
-        run_with(plant, has_cuts=True)
+    expect_violation(plant, r"B1|transactions", has_cuts=True)

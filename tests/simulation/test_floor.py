@@ -7,11 +7,10 @@ import pytest
 from bus_kv.errors import BusKVError
 from coordinator.groups import failover
 from nodes.groups.requests import Requests
-from tests.simulation.planted.search import run_with
+from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.traces import Story
-from tests.simulation.simulator.world import Violation
 from tests.simulation.stage import Move, entries_of, request
 from tests.support.slow import slow
 
@@ -149,5 +148,4 @@ def the_last_member_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_the_simulator_counts_the_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     the_last_member_acknowledges(monkeypatch)
-    with pytest.raises(Violation, match="R13"):
-        run_with(the_last_member_acknowledges)
+    expect_violation(the_last_member_acknowledges, "R13")

@@ -16,9 +16,9 @@ from tests.simulation.planted.ranges import (
     refused_from_the_commit_only,
     the_map_decides,
 )
-from tests.simulation.planted.search import run_with
+from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator import run, shape
-from tests.simulation.simulator.world import SECOND_NS, Violation
+from tests.simulation.simulator.world import SECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,5 +44,4 @@ def test_a_planted_bug_is_caught(
     monkeypatch.setattr(shape, "DELETING_RUNS", 1)
     monkeypatch.setattr(run, "LIVENESS_NS", 20 * SECOND_NS)
     plant(monkeypatch)
-    with pytest.raises(Violation, match=promise):
-        run_with(plant)
+    expect_violation(plant, promise)

@@ -14,8 +14,7 @@ from tests.simulation.planted.replication import (
     dedup_lost_in_a_snapshot,
     dedup_not_shared_while_uncommitted,
 )
-from tests.simulation.planted.search import run_with
-from tests.simulation.simulator.world import Violation
+from tests.simulation.planted.search import expect_violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,5 +36,4 @@ def test_a_broken_rule_is_caught(
     plant: Callable[[pytest.MonkeyPatch], None], promise: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    with pytest.raises(Violation, match=promise):
-        run_with(plant)
+    expect_violation(plant, promise)

@@ -11,9 +11,9 @@ from nodes.gateway.read_transactions import ReadOnlyTransactions
 from nodes.gateway.transactions import Transactions
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.write import Evaluator
-from tests.simulation.planted.search import run_with
+from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator import run, transactions
-from tests.simulation.simulator.world import SECOND_NS, Violation
+from tests.simulation.simulator.world import SECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -108,5 +108,4 @@ def test_a_planted_bug_is_caught(
 ) -> None:
     monkeypatch.setattr(transactions, "SHARE", 1)
     plant(monkeypatch)
-    with pytest.raises(Violation, match=promise):
-        run_with(plant)
+    expect_violation(plant, promise)

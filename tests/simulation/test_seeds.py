@@ -28,10 +28,10 @@ from nodes.node import NodeMachine
 from nodes.replica import Replicas
 from nodes.replication.local_log import Status
 from nodes.replication.log import Progress, ReplicatedLog
-from tests.simulation.planted.search import run_with
+from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator import transactions, workload
 from tests.simulation.simulator.run import run
-from tests.simulation.simulator.world import SECOND_NS, Violation
+from tests.simulation.simulator.world import SECOND_NS
 from tests.support.slow import slow
 
 if TYPE_CHECKING:
@@ -296,5 +296,4 @@ def test_a_planted_bug_is_caught(
 ) -> None:
     monkeypatch.setattr(transactions, "SHARE", 0)  # their checker sees many of these bugs, too
     plant(monkeypatch)
-    with pytest.raises(Violation, match=promise):
-        run_with(plant)
+    expect_violation(plant, promise)

@@ -10,9 +10,8 @@ import pytest
 from nodes.groups import changes as feeds
 from nodes.kv import changes, store
 from nodes.kv.recent import Chunk, Recent
-from tests.simulation.planted.search import run_with
+from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator.run import run
-from tests.simulation.simulator.world import Violation
 from tests.support.slow import SOME_OR_ALL
 
 if TYPE_CHECKING:
@@ -123,5 +122,4 @@ def refused_write_is_told(patch: pytest.MonkeyPatch) -> None:
 )
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    with pytest.raises(Violation, match=r"watcher \d+ .*: W\d"):
-        run_with(plant, has_watchers=True)
+    expect_violation(plant, r"watcher \d+ .*: W\d", has_watchers=True)

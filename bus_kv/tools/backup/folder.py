@@ -115,6 +115,18 @@ class Manifest:
         return [file for saved in self.keyspaces.values() for file in saved.files]
 
 
+def table_of_records(keyspace: str, records: Any) -> Any:
+    """Return the rows of a file for a table of an export."""
+    count = records.num_rows
+    added = {"keyspace": pa.repeat(keyspace, count), "op": pa.repeat("put", count), "time": pa.nulls(count, _TIME)}
+    return pa.table([added[name] if name in added else records[name] for name in _SCHEMA.names], schema=_SCHEMA)
+
+
+def table_of_changes(keyspace: str, rows: Sequence[Row]) -> Any:
+    columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
+    return pa.table(columns, schema=_SCHEMA) if rows else _SCHEMA.empty_table()
+
+
 def backup_id(time_ms: int, run: str) -> str:
     """Return the id of a backup: the time of its cut, and the name of the run that wrote its files."""
     second = datetime.fromtimestamp(time_ms // 1000, UTC)
@@ -208,12 +220,10 @@ class Folder:
 
     # ---- data files ----
 
-    def write_rows(self, path: str, keyspace: str, rows: Sequence[Row]) -> DataFile:
-        columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
-        sink = pa.BufferOutputStream()
-        pyarrow.parquet.write_table(
-            pa.table(columns, schema=_SCHEMA), sink, compression="zstd", use_dictionary=["keyspace", "op", "epoch"]
-        )
+    def write_tables(self, path: str, tables: Sequence[Any]) -> DataFile:
+        """Write results of `table_of_records` and `table_of_changes` into one file."""
+        rows, sink = pa.concat_tables(tables), pa.BufferOutputStream()
+        pyarrow.parquet.write_table(rows, sink, compression="zstd", use_dictionary=["keyspace", "op", "epoch"])
         data = sink.getvalue()
         self._write(path, data)
         return DataFile(path, data.size, len(rows), sha256(data).hexdigest())

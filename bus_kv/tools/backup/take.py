@@ -6,17 +6,27 @@ import asyncio
 import secrets
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.client.queries import pages
 from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, UnknownVerb
 from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
-from bus_kv.tools.backup.folder import BackupError, Chain, Manifest, Row, Saved, backup_id, time_of
+from bus_kv.tools.backup.export import export
+from bus_kv.tools.backup.folder import (
+    BackupError,
+    Chain,
+    Manifest,
+    Row,
+    Saved,
+    backup_id,
+    table_of_changes,
+    table_of_records,
+    time_of,
+)
 from bus_kv.tools.backup.history import objection, usable_chains
 
 if TYPE_CHECKING:
@@ -45,8 +55,10 @@ class _Stream:
     recovered: int
     """The epoch of the cluster's last forced recovery when the stream began."""
     is_scanned: bool = False
-    rows: list[Row] = field(default_factory=list)
+    tables: list[Any] = field(default_factory=list)
+    rows: int = 0
     size: int = 0
+    """The Arrow tables for the next file, and their totals."""
     files: list[DataFile] = field(default_factory=list)
 
 
@@ -154,14 +166,9 @@ class Backup:
         return not unscanned and len(self._streams) == len(streams)
 
     async def _scan(self, stream: _Stream) -> None:
-        fields = {"keyspace": stream.keyspace, "consistency": "quorum"}
-        async for page in pages(self._db.call, "scan", fields, "items", None, SCAN_LIMIT_MAX):
-            rows = [
-                Row(item["key"], item["value"], "put", epoch, seq, item.get("expires_at"), None)
-                for item in page["items"]
-                for epoch, seq in [item["version"]]
-            ]
-            await self._add(stream, rows)
+        async with aclosing(export(self._db, stream.keyspace, Cursor.decode(stream.cursor))) as tables:
+            async for records in tables:
+                await self._add(stream, table_of_records(stream.keyspace, records))
         stream.is_scanned = True
 
     async def _read_changes(self, stream: _Stream) -> None:
@@ -182,7 +189,7 @@ class Backup:
             changes = await watch.fetch(0)
             inside = filter(is_inside, changes)
             rows = [Row(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
-            await self._add(stream, rows)
+            await self._add(stream, table_of_changes(name, rows))
             # A replica may learn of the last commits only with the next keepalive.
             pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
         if watch.cursor != stream.cursor:
@@ -190,21 +197,23 @@ class Backup:
             await self._db.watch(keyspace=name, since=text, keys_only=True)
         stream.cursor = text
 
-    async def _add(self, stream: _Stream, rows: list[Row]) -> None:
-        stream.rows += rows
-        stream.size += sum([len(row.key) + len(row.value or b"") for row in rows])
-        self._row_count += len(rows)
+    async def _add(self, stream: _Stream, table: Any) -> None:
+        if not table.num_rows:
+            return
+        stream.tables.append(table)
+        stream.rows += table.num_rows
+        stream.size += table.nbytes
+        self._row_count += table.num_rows
         self._advance(self._row_count)
-        if stream.size >= FILE_BYTES or len(stream.rows) >= FILE_ROWS:
+        if stream.size >= FILE_BYTES or stream.rows >= FILE_ROWS:
             await self._write(stream)
 
     async def _write(self, stream: _Stream) -> None:
-        rows, stream.rows, stream.size = stream.rows, [], 0
-        if rows:
+        tables, stream.tables, stream.rows, stream.size = stream.tables, [], 0, 0
+        if tables:
             self._file_count += 1
             path = f"data/{self._run}/{stream.keyspace}-{self._file_count:06}.parquet"
-            write = self._folder.write_rows
-            stream.files.append(await asyncio.to_thread(write, path, stream.keyspace, rows))
+            stream.files.append(await asyncio.to_thread(self._folder.write_tables, path, tables))
 
     async def _discard(self, keyspace: str) -> None:
         for file in self._streams.pop(keyspace).files:

@@ -16,6 +16,7 @@ from bus_kv.core.disk import (
     NEVER_MS,
     ChangesRead,
     ClientsOf,
+    Export,
     HistoryOf,
     KeysIn,
     Lookup,
@@ -121,6 +122,7 @@ class Reader:
             RequestsOf: self._requests_of,
             HistoryOf: self._history_of,
             SnapshotRead: self._chunk,
+            Export: self._export,
             SaveRecords: self._save,
             ChangesRead: self._changes,
             ClientsOf: lambda _: clients_of(self._cursor, self._holding),
@@ -142,6 +144,10 @@ class Reader:
             raise NoPart(f"it has no part {query.group}; restart the snapshot")
         with self._transaction():
             return self._chunks.read(self._holding, query)
+
+    def _export(self, query: Export) -> list[Any]:
+        with self._transaction():
+            return self._chunks.export(self._holding, query)
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()

@@ -3,7 +3,7 @@
 A chunk is a compressed Arrow IPC stream without the columns that are local to one file. Each table is read in
 *sections* of consecutive versions. Rows are appended in about that order, so DuckDB skips all other row groups. A
 section fills several chunks, and its remainder is cached. A cursor is valid without the cache, so a lost chunk can be
-read again, even after flushes.
+read again, even after flushes. The export for a backup reads the records of some tokens in the same way.
 """
 
 from __future__ import annotations
@@ -12,24 +12,29 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, up_to
+from bus_kv.knobs import KEY_BYTES_MAX
+from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, keyspace_in
+from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, up_to, within
 from nodes.storage.state.layout import records_in
 from nodes.storage.state.values import IS_LARGE, with_large
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.disk import Load, SnapshotRead
+    from bus_kv.core.disk import Export, Load, SnapshotRead
     from nodes.storage.state.layout import Position, Scope
 
 SECTION_BYTES = 8 << 20
 SECTION_SEQS = 1024
 """Sections end at the last version of a lot, or of a run of this many seqs."""
-REMAINDERS_MAX = 4
-"""Cached remainders, and thus the number of snapshots that can be read concurrently at full speed."""
+REMAINDERS_MAX = 6
+"""Cached remainders, and thus the number of copies that can be read concurrently at full speed."""
 _ORDER = {
-    "kv": ("epoch", "seq", "key"),
+    "kv": ("epoch", "seq"),
     "oplog": ("epoch", "seq"),
     "traces": ("epoch", "seq"),
     "txns": ("epoch", "seq", "place"),
@@ -57,44 +62,72 @@ class _Cursor(NamedTuple):
     """Sort key after which reading continues, or its first columns."""
 
 
+class _Copy(NamedTuple):
+    """What one reader copies: an owner's rows up to a version. With `only`, these are the records of some tokens."""
+
+    owner: int
+    last: Position
+    only: str = "true"
+
+
 class ChunkReader:
-    """Reads snapshot chunks. Not thread-safe. Every method raises duckdb.Error."""
+    """Reads the chunks of snapshots and exports. Not thread-safe. Call it in a transaction. Raises duckdb.Error."""
 
     def __init__(self, db: DuckDBPyConnection) -> None:
         self._db = db
-        self._remainders: dict[str, tuple[Scope, Any, _Cursor | None]] = {}
-        self._ends: dict[tuple[int, str, Position], list[Position]] = {}
-        """The ends of the sections, by owner, table and mark. Outdated ones only make the sections uneven."""
+        self._remainders: dict[tuple[_Copy, str, str], tuple[Scope, Any, _Cursor | None]] = {}
+        self._ends: dict[tuple[_Copy, str], list[Position]] = {}
+        """The ends of the sections, by copy and table. Outdated ones only make the sections uneven."""
         self._shrinkage = 1.0
         """The size of the last chunk over the size of its rows."""
 
     def read(self, scope: Scope, query: SnapshotRead) -> list[Any]:
-        """Return [table, chunk, next cursor]. Call this in a transaction."""
+        """Return [table, chunk, next cursor]."""
         cursor = _Cursor(*(query.cursor or ("kv", 0, 1, None)))
-        if not scope.number:
-            return [cursor.table, b"", None]
-        read_by, rows, following = self._remainders.pop(_cache_key(query, cursor), (None, None, None))
-        if read_by is not scope:
-            rows, following = self._read_section(scope, (query.last[0], query.last[1]), cursor)
-        chunk, taken = self._encode(rows, query.bytes_max) if rows else (b"", 0)
-        if rows and taken < rows.num_rows:
-            cursor = _after(cursor, rows[:taken])
-            _remember(self._remainders, _cache_key(query, cursor), (scope, rows[taken:], following))
-            following = cursor
+        copy = _Copy(scope.number, (query.last[0], query.last[1]))
+        chunk, following = self._next_chunk(scope, copy, cursor, query.bytes_max, lambda rows: rows)
         return [cursor.table, chunk, following and [*following]]
 
-    def _read_section(self, scope: Scope, last: Position, cursor: _Cursor) -> tuple[Any, _Cursor | None]:
+    def export(self, scope: Scope, query: Export) -> list[Any]:
+        """Return [chunk, the version after which the next one begins or None]."""
+        token_bytes = PREFIX_BYTES + HASH_BYTES * (keyspace_in(query.ranges[0])[1] == "hash")
+
+        def shown(rows: Any) -> Any:
+            keys = pc.binary_slice(rows["key"], token_bytes, token_bytes + KEY_BYTES_MAX)
+            return rows.drop_columns("value_bytes").set_column(0, "key", keys)
+
+        copy, cursor = _Copy(scope.number, query.until, within(query.ranges)), _Cursor("kv", 0, 1, [*query.after])
+        chunk, following = self._next_chunk(scope, copy, cursor, query.bytes_max, shown)
+        return [chunk, following and following.after]
+
+    def _next_chunk(
+        self, scope: Scope, copy: _Copy, cursor: _Cursor, bytes_max: int, shown: Callable[[Any], Any]
+    ) -> tuple[bytes, _Cursor | None]:
+        if not scope.number:
+            return b"", None
+        read_by, rows, following = self._remainders.pop(_place(copy, cursor), (None, None, None))
+        if read_by is not scope:
+            rows, following = self._read_section(scope, copy, cursor)
+            rows = rows and shown(rows)
+        chunk, taken = self._encode(rows, bytes_max) if rows else (b"", 0)
+        if rows and taken < rows.num_rows:
+            cursor = _after(cursor, rows[:taken])
+            _remember(self._remainders, _place(copy, cursor), (scope, rows[taken:], following))
+            following = cursor
+        return chunk, following
+
+    def _read_section(self, scope: Scope, copy: _Copy, cursor: _Cursor) -> tuple[Any, _Cursor | None]:
         """Return the rows from the cursor to the end of its section, and the cursor after them."""
         name, after, order = cursor.table, cursor.after, _ORDER[cursor.table]
-        source, wanted = rows_of(scope, name), "true"
+        source, wanted = rows_of(scope, name), copy.only
         following = None if name == TABLES[-1] else _Cursor(TABLES[TABLES.index(name) + 1], 0, 1, None)
         if source is None:
             return None, following
         if name not in ("forgotten", "clients"):
             first = (int(after[0]), int(after[1])) if after else (0, 0)
-            ends = self._section_ends(scope, name, last)
+            ends = self._section_ends(scope, copy, name)
             section = bisect_right(ends, first)
-            wanted = between(first, ends[section] if section < len(ends) else last, order[1])
+            wanted += " AND " + between(first, ends[section] if section < len(ends) else copy.last, order[1])
             if section < len(ends):
                 following = _Cursor(name, section + 1, len(ends) + 1, [*ends[section]])
         if after is not None:
@@ -105,22 +138,22 @@ class ChunkReader:
         filled = next(with_large(self._db, rows)) if name in IS_LARGE else rows  # large values end it early
         return filled, following if filled.num_rows == rows.num_rows else _after(cursor, filled)
 
-    def _section_ends(self, scope: Scope, name: str, last: Position) -> list[Position]:
+    def _section_ends(self, scope: Scope, copy: _Copy, name: str) -> list[Position]:
         """Return the versions at which the sections of a table end, except for the last section."""
-        if (key := (scope.number, name, last)) in self._ends:
-            return self._ends[key]
+        if (copy, name) in self._ends:
+            return self._ends[copy, name]
         if name in _ROW_BYTES:
             seq = _ORDER[name][1]
             sizes = f"SELECT epoch, max({seq}) AS seq, sum({_ROW_BYTES[name]}) AS bytes FROM {rows_of(scope, name)}"
-            runs = f"({sizes} WHERE {up_to(last, seq)} GROUP BY epoch, {seq} // {SECTION_SEQS})"
+            runs = f"({sizes} WHERE {up_to(copy.last, seq)} AND {copy.only} GROUP BY epoch, {seq} // {SECTION_SEQS})"
         elif self._db.execute(f"SELECT 1 FROM state.{name} LIMIT 1").fetchall():
-            runs = f"(FROM {lots_of(scope)} WHERE {up_to(last)})"
+            runs = f"(FROM {lots_of(scope)} WHERE {up_to(copy.last)})"
         else:
             return []
         before = f"(sum(bytes) OVER (ORDER BY epoch, seq) - bytes) // {SECTION_BYTES}"
         statement = f"SELECT max((epoch, seq)) FROM (SELECT *, {before} AS section FROM {runs}) GROUP BY section"
         ends = sorted({end for (end,) in self._db.execute(statement).fetchall()})[:-1]
-        _remember(self._ends, key, ends)
+        _remember(self._ends, (copy, name), ends)
         return ends
 
     def _encode(self, rows: Any, bytes_max: int) -> tuple[bytes, int]:
@@ -168,8 +201,8 @@ def lots_of(scope: Scope) -> str:
     return f"(FROM state.lots WHERE list_contains({spaces}::INTEGER[], space))"
 
 
-def _cache_key(query: SnapshotRead, cursor: _Cursor) -> str:
-    return repr([query.group, *query.last, *cursor])
+def _place(copy: _Copy, cursor: _Cursor) -> tuple[_Copy, str, str]:
+    return copy, cursor.table, repr(cursor.after)
 
 
 def encode_rows(rows: Any, compression: str | None = None) -> Any:

@@ -16,7 +16,6 @@ import pytest
 import pytest_asyncio
 
 import bus_kv
-from bus_kv.client import queries
 from bus_kv.client.client import Client
 from bus_kv.knobs import Knobs
 from bus_kv.tools.backup import history, take
@@ -209,22 +208,38 @@ async def test_a_backup_has_the_writes_before_its_cut_and_none_after(kv: Client,
     assert newest(tmp_path, space) == {b"a": b"after", b"y": b"after", b"z": b"before"}
 
 
+@pytest.mark.slow
 @in_module
-async def test_writes_during_the_scan_of_a_full_backup_are_in_it(
-    kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("policy", ["range", "hash"])
+async def test_a_full_backup_outlasts_writes_and_a_move_during_its_export(
+    kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, policy: str
 ):
-    await kv.put_many(dict.fromkeys(["a", "b", "y", "z"], "old"), keyspace=space)
+    space, other = unique("space"), unique("group")
+    (shard,) = (await kv.create_keyspace(space, policy=policy, shards=1 if policy == "hash" else None))["shards"]
+    expected = {b"k%04d" % i: os.urandom(1000) for i in range(3000)}
+    await kv.put_many(expected, keyspace=space)
+    call, chunks = kv.call, []
 
-    async def pages(*arguments: Any) -> AsyncIterator[Any]:
-        async for page in queries.pages(*arguments):
-            yield page
-            if page["cursor"] is not None:  # between the two groups
-                await kv.put_many(dict.fromkeys(["a", "c", "y"], "new"), keyspace=space)
-                await asyncio.gather(*[kv.delete(key, keyspace=space) for key in "bz"])
+    async def disturb(verb: str, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
+        reply = await call(verb, fields, **options)
+        if "export" in fields:
+            chunks.append(reply)
+        if "export" in fields and len(chunks) == 1:
+            written = dict.fromkeys([b"k0000", b"k2999", b"new"], b"new")
+            await kv.put_many(written, keyspace=space)
+            await kv.delete_many(deleted := [b"k0001", b"k2998"], keyspace=space)
+            expected.update(written)
+            for key in deleted:
+                del expected[key]
+            halves = await kv.admin("split", {"shard": shard})
+            await kv.move_shard(halves["new"]["id"], other)
+        return reply
 
-    monkeypatch.setattr(take, "pages", lambda *arguments: pages(*arguments[:-1], 2))
+    monkeypatch.setattr(kv, "call", disturb)
     await back_up(kv, Folder(str(tmp_path)), space)
-    assert newest(tmp_path, space) == dict.fromkeys([b"a", b"c", b"y"], b"new")
+    assert newest(tmp_path, space) == expected
+    assert chunks[0]["after"]
+    assert chunks[1]["rest"]
 
 
 @pytest.mark.slow
@@ -440,9 +455,8 @@ async def test_a_run_that_dies_leaves_no_backup_and_its_files_are_deleted_later(
     kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     folder = Folder(str(tmp_path))
-    await kv.put_many({f"k{i}": "x" for i in range(3000)}, keyspace=space)
+    await kv.put_many({f"k{i}": os.urandom(500) for i in range(3000)}, keyspace=space)
     monkeypatch.setattr(take, "FILE_ROWS", 1)
-    monkeypatch.setattr(take, "SCAN_LIMIT_MAX", 1000)
 
     def die_after_a_file(_rows: int) -> None:
         if folder.runs():

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,9 +60,16 @@ FIRST = {
 """Planted bug -> a seed that catches it. The search starts there to save time, and goes on if the runs have changed."""
 
 
-def run_with(plant: Callable[..., object], **options: bool) -> None:
-    """Run seeds until one raises Violation. `pytest -rP` shows that seed as the last one, for updating FIRST."""
+def expect_violation(plant: Callable[..., object], promise: str, **options: bool) -> None:
+    """Run seeds until one breaks the promise, a regular expression. A bug may break other promises in earlier seeds.
+
+    `pytest -rP` shows the seed, for updating FIRST.
+    """
     first = FIRST.get(plant.__name__, 1)
     for seed in range(first, first + SEEDS_MAX):
-        print(f'"{plant.__name__}": {seed},')
-        run(seed, **options)
+        try:
+            run(seed, **options)
+        except Violation as violation:
+            if re.search(promise, str(violation)):
+                return print(f'"{plant.__name__}": {seed},')
+    raise AssertionError(f"no seed breaks {promise}")

@@ -190,6 +190,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         if is_restarted and ended:
             self.restart()
             self.send_gets(ended)  # no EXPIRE is in the log yet
+            self.wait_for_the_disk()  # for the index
         while self.replica.store.table.next_expiry_ms * 1_000_000 <= self.now_ns:
             self.replica.on_deadline(self.now_ns)
             self.turn()

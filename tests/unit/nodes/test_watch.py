@@ -55,7 +55,7 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
         state.ask(replace(flush, mark=replace(flush.mark, origins=origins)))
     # Only age counts here: the order of these flushes is not that of a real log.
     with state.cursor() as cursor:
-        cursor.execute("DELETE FROM state.lots")
+        cursor.execute("UPDATE state.lots SET time_ms = 9000")
     for _ in range(2):  # the second pass deletes nothing, and must keep the record
         state.store.close()
         state = State(tmp_path, oplog_keep_s=2)

@@ -1,0 +1,64 @@
+"""Reads the records that a keyspace had at a cut, as Arrow tables (DESIGN.md, "The export")."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pyarrow as pa
+
+from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.watch import BEGINNING
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from bus_kv.client.client import Client
+    from bus_kv.protocol.watch import Cursor
+
+IN_FLIGHT_MAX = 3
+
+
+class _Unread(NamedTuple):
+    """The records of the positions [start, end) with versions in (after, until]."""
+
+    start: bytes
+    end: bytes | None
+    after: tuple[int, int]
+    until: tuple[int, int]
+
+
+async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
+    """Yield tables with key, value, epoch, seq and expires_at. Raises BusKVError.
+
+    Together they have each key of the cut once, but may lack those that are written meanwhile.
+    """
+    unread = [
+        _Unread(start[PREFIX_BYTES:], end[PREFIX_BYTES:] or None, (0, 0), point[:2])
+        for start, end, point in cut.segments
+        if point and point != BEGINNING
+    ]
+    in_flight: dict[asyncio.Future[dict[str, Any]], _Unread] = {}
+
+    def send() -> None:
+        while unread and len(in_flight) < IN_FLIGHT_MAX:
+            start, end, *versions = wanted = unread.pop()
+            fields = {"keyspace": keyspace, "start": start, "export": versions} | ({"end": end} if end else {})
+            in_flight[asyncio.ensure_future(db.call("scan", fields))] = wanted
+
+    try:
+        send()
+        while in_flight:
+            done, _ = await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
+            wanted, page = in_flight.pop(call := done.pop()), call.result()
+            if page["rest"] is not None:  # another group has taken the positions from there on
+                unread.append(wanted._replace(start=page["rest"]))
+            if page["after"] is not None:
+                unread.append(wanted._replace(end=page["rest"] or wanted.end, after=page["after"]))
+            send()
+            if page["rows"]:
+                yield pa.ipc.open_stream(page["rows"]).read_all()
+    finally:
+        for call in in_flight:
+            call.cancel()
+        await asyncio.gather(*in_flight, return_exceptions=True)
