@@ -26,7 +26,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges
-from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, ShardRequest
+from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, ShardRequest
 from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
 from nodes.kv.locks import held_by_another
@@ -288,7 +288,7 @@ class Replica:
         if self.log.is_active:
             self._expiry.expire()
 
-    # ---- queries: scan, history, receipt ----
+    # ---- queries: scan, history, receipt, import ----
 
     def _query(self, request: Request, query: ShardRequest) -> None:
         log, store, level = self.log, self.store, query.consistency or "quorum"
@@ -298,6 +298,8 @@ class Replica:
             store.operations += 1
             on_confirmed = partial(self._reply_to_receipt, request, query.version)
             return log.reply_when_confirmed(level, request.deadline_ns, on_confirmed, None, log.applied_seq)
+        if isinstance(query, ImportRequest):
+            return self._import(request, query)
         on_page = partial(self._on_page, request, level, store.ranges.losses)
         if isinstance(query, HistoryRequest):
             if not store.ranges.served.has(query.key):
@@ -334,6 +336,15 @@ class Replica:
         timeout_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
         deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
         return log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
+
+    def _import(self, request: Request, query: ImportRequest) -> None:
+        if refusal := self._overload():
+            return request.respond(refusal)
+        try:
+            count = self.store.imports.append(query.prefix, query.rows)
+        except BusKVError as error:
+            return request.respond(error)
+        return self.log.reply_when_durable("quorum", request.deadline_ns, request.respond, {"imported": count})
 
     def _reply_to_receipt(self, request: Request, version: tuple[int, int], failure: BusKVError | None) -> None:
         """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""

@@ -132,7 +132,7 @@ def _timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
     if verb == "sql":
         query_ns = (knobs.sql_timeout_ms + 3000) * MILLISECOND_NS
         return query_ns, query_ns + SECOND_NS  # so a silent node is followed by another one
-    if verb in ("history", "scan", "changes"):
+    if verb in ("history", "scan", "changes", "import"):
         page_ns = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
         return page_ns, max(timeout_ns, 2 * page_ns)
     return knobs.client_attempt_ms * MILLISECOND_NS, timeout_ns

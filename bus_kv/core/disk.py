@@ -17,6 +17,7 @@ from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from bus_kv.protocol.imports import Import
     from bus_kv.protocol.logged import LoggedBatch
     from bus_kv.protocol.sql import Scan
 
@@ -267,6 +268,8 @@ class Flush:
     """The state recounts the keys and bytes of the mark."""
     size: int = 0
     """The size of the flushed entries in the log, in bytes."""
+    imports: list[Import] = field(default_factory=list)
+    """They precede the batches, and create the keys that are absent. The state adds those to the mark's totals."""
 
 
 class Unread(Struct, frozen=True, gc=False):

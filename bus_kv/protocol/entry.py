@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Count, Id, Position, TimeMs, decode_cbor, encode_cbor, shaped
 
-OPENING, DISCARDED, WRITE, RANGES = 1, 2, 3, 4
+OPENING, DISCARDED, WRITE, RANGES, IMPORT = 1, 2, 3, 4, 5
 """Kinds of record:
 
 - OPENING starts an epoch. Its header is the group's record in the map.
@@ -23,9 +23,10 @@ OPENING, DISCARDED, WRITE, RANGES = 1, 2, 3, 4
   log time.
 - WRITE is a batch (logged.py).
 - RANGES changes the tokens that the group owns. Its header is a RangesChange.
+- IMPORT is a chunk of a restore (imports.py), from format 2 on. Its header is the prefix of the keyspace.
 """
-ALONE = (OPENING, DISCARDED, RANGES)
-"""Kinds that never share an entry. They concern the whole group, and no client waits for them."""
+ALONE = (OPENING, DISCARDED, RANGES, IMPORT)
+"""Kinds that never share an entry. None of them is reported when it is rolled back."""
 
 
 @dataclass(slots=True)
@@ -74,8 +75,8 @@ def decode_entry(body: bytes) -> LogEntry:
     if len(records) != len(fields.bodies):
         raise MalformedRequest("headers do not match bodies")
     kinds, seqs, headers = zip(*records, strict=True)
-    if len(kinds) > 1 and RANGES in kinds:
-        raise MalformedRequest("a change of ranges must be alone in its entry")
+    if len(kinds) > 1 and (RANGES in kinds or IMPORT in kinds):
+        raise MalformedRequest("a change of ranges or an import must be alone in its entry")
     if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
     return LogEntry(

@@ -88,6 +88,22 @@ class ScanRequest:
 
 
 @dataclass(slots=True)
+class ImportRequest:
+    """A chunk of a restore (imports.py). It goes to the group of `start`, the position of its first row."""
+
+    keyspace: str
+    start: bytes
+    rows: bytes
+    consistency: str | None = "quorum"
+    prefix: bytes = b""
+    """The prefix of the keyspace, inside a replica."""
+    verb: str = field(default="import", init=False)
+
+    def to_wire(self) -> bytes:
+        return self.rows
+
+
+@dataclass(slots=True)
 class HistoryRequest:
     """A query for the versions of a key older than `before`, newest first."""
 
@@ -158,7 +174,7 @@ class SliceRequest:
 
 
 PageRequest: TypeAlias = ScanRequest | HistoryRequest
-ShardRequest: TypeAlias = PageRequest | ReceiptRequest
+ShardRequest: TypeAlias = PageRequest | ReceiptRequest | ImportRequest
 """Requests that a gateway forwards without batching."""
 Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
 
@@ -297,9 +313,20 @@ class _Changes(_Fields):
         return ChangesRequest(keyspace, keys, self.cursor, values, self.wait_ms, self.limit, *flags)
 
 
+class _Import(_Fields):
+    start: bytes
+    rows: bytes
+
+
 class _Receipt(_Fields):
     shard: _Text
     version: VersionField
+
+    def request(self, keyspace: str, consistency: str | None) -> ReceiptRequest:
+        if not is_id(self.shard):
+            raise ShardUnknown(f"there is no shard {self.shard!r}")
+        # The keyspace's default does not apply: at ONE a single replica would speak for all.
+        return ReceiptRequest(keyspace, self.shard, self.version, consistency or "quorum")
 
 
 class _Sql(_Fields):
@@ -323,10 +350,10 @@ class _Map(_Fields):
 _OPERATIONS: dict[str, type[_Keyed]] = {"get": _Keyed, "put": _Put, "delete": _Write, "touch": _Touch, "incr": _Incr}
 OPERATIONS = tuple(_OPERATIONS)
 """Operations that a batch may contain. Each is also a verb."""
-ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
+ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt", "import")
 """Verbs that a gateway forwards to a group."""
 VERBS = (*ROUTED, "changes", "sql", "health", "stats", "map", "samples")
-VERBS_THAT_WRITE = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn", "cancel")
+VERBS_THAT_WRITE = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn", "cancel", "import")
 """A read-only user may send every verb that is not listed here."""
 
 _EXPECTED = {
@@ -399,11 +426,9 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
             before = b.as_version([*map(int, cursor.split("."))]) if cursor else None
             return HistoryRequest(keyspace, history.key, history.limit, before, consistency)
         case "receipt":
-            receipt = _read(fields, _Receipt, verb)
-            if not is_id(receipt.shard):
-                raise ShardUnknown(f"there is no shard {receipt.shard!r}")
-            # The keyspace's default does not apply: at ONE a single replica would speak for all.
-            return ReceiptRequest(keyspace, receipt.shard, receipt.version, consistency or "quorum")
+            return _read(fields, _Receipt, verb).request(keyspace, consistency)
+        case "import":
+            return ImportRequest(keyspace, **structs.asdict(_read(fields, _Import, verb)))
         case "changes":
             return _read(fields, _Changes, verb).request(keyspace)
         case "sql":

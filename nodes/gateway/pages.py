@@ -1,4 +1,4 @@
-"""Gateway requests that go to one group at a time: scan, delete_prefix, history and receipt."""
+"""Gateway requests that go to one group at a time: scan, delete_prefix, history, receipt and import."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from bus_kv.errors import MalformedRequest, NoShard, ShardUnknown
 from bus_kv.protocol.codec import Count, Position, shaped
-from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, make_cursor, within
+from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, make_cursor, within
 from bus_kv.routing.router import being_replaced
 
 if TYPE_CHECKING:
@@ -34,6 +34,10 @@ class _HistoryPage(TypedDict):
 
 class _State(TypedDict):
     state: str
+
+
+class _Imported(TypedDict):
+    imported: Count
 
 
 class Page:
@@ -74,6 +78,9 @@ class Page:
             return self._group_for_receipt(request, map)
         if isinstance(request, HistoryRequest):
             shard = map.shard_of(request.keyspace, request.key)
+            return shard.group if shard else None
+        if isinstance(request, ImportRequest):
+            shard = map.shard_at(request.keyspace, request.start)
             return shard.group if shard else None
         known = map.keyspaces.get(request.keyspace)
         if known and self._identity not in (None, known.identity):
@@ -127,6 +134,8 @@ class Page:
             return {**shaped(fields, _State)}
         if isinstance(request, HistoryRequest):
             return {**shaped(fields, _HistoryPage)}
+        if isinstance(request, ImportRequest):
+            return {**shaped(fields, _Imported)}
         page = {**shaped(fields, _ScanPage)}
         if missing := _empty_page(request).keys() - page.keys() - {"version"}:
             raise MalformedRequest(f"a page without {min(missing)}")
@@ -137,6 +146,8 @@ class Page:
         request = self.request
         if isinstance(request, ReceiptRequest):
             return self._receipt_result(request, reply)
+        if isinstance(request, ImportRequest):
+            return reply
         if isinstance(request, HistoryRequest):
             if isinstance(reply, dict):
                 position = reply.pop("next")

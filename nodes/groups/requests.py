@@ -15,6 +15,7 @@ five forms:
     {"epoch": 3, "scan": {start, end, limit, reverse, …}}     -> {"items": […], "next": position or null}
     {"epoch": 3, "history": {key, limit, before}}             -> {"key", "versions": […], "next": version or null}
     {"epoch": 3, "receipt": [3, 43]}                          -> {"state": "quorum"}
+    {"epoch": 3, "import": <chunk>}                           -> {"imported": number of rows}
 
 Any member serves gets without an epoch, at ONE. They arrive on the node's subject or on `shard.<s>.read`.
 
@@ -37,6 +38,7 @@ from bus_kv.errors import (
     NotPrimary,
     OutcomeUnknown,
     Overloaded,
+    PreconditionFailed,
     ShardUnavailable,
     ValueTooLarge,
     WrongShard,
@@ -74,6 +76,7 @@ from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_o
 from bus_kv.protocol.requests import (
     VERBS,
     HistoryRequest,
+    ImportRequest,
     ReceiptRequest,
     ScanRequest,
     ShardRequest,
@@ -104,7 +107,7 @@ if TYPE_CHECKING:
 REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""
 _ENDPOINTS = (*VERBS, "shard")
-_FORMS = ("ops", "batch", "scan", "history", "receipt")
+_FORMS = ("ops", "batch", "scan", "history", "receipt", "import")
 _FIELDS = {
     *_FORMS,
     "shard",
@@ -214,6 +217,8 @@ class Requests:
             query = parse_shard_receipt(group, fields["receipt"])
         elif "history" in fields:
             query = parse_shard_history(fields["history"])
+        elif "import" in fields:
+            query, level = ImportRequest(keyspace, b"", shaped(fields["import"], bytes)), "quorum"
         else:
             query = parse_shard_scan(fields["scan"])
             if shard is not None:
@@ -258,7 +263,7 @@ class Requests:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)
-            if node.log_stalled and not request.is_read:
+            if node.log_stalled and (not request.is_read or isinstance(request.query, ImportRequest)):
                 raise node.cannot_write()
             if isinstance(request.query, ScanRequest | HistoryRequest):
                 self._admit_page(request, request.query)
@@ -492,7 +497,7 @@ def _check_fields(fields: dict[str, Any], any_member: bool) -> None:
     if unknown:
         raise MalformedRequest(f"a shard request has no field {unknown[0]!r}")
     if any_member:
-        if fields.keys() & {"epoch", "scan", "history", "receipt"}:
+        if fields.keys() & {"epoch", "scan", "history", "receipt", "import"}:
             raise MalformedRequest("a read of any replica takes ops or batch, and no epoch")
     elif type(fields.get("epoch")) is not int:
         raise MalformedRequest("a shard request needs an epoch, which is an integer")
@@ -524,7 +529,7 @@ def _deletes(request: Request) -> bool:
 
 
 def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace]) -> None:
-    """Replace the keys of a request by tokens. Raises WrongShard for an unknown keyspace, and MalformedRequest."""
+    """Replace the keys of a request by tokens. Raises BusKVError, such as WrongShard for an unknown keyspace."""
     query = request.query
     try:
         if query is None:
@@ -533,6 +538,11 @@ def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace])
                 request.raw = request.batch.encode()
         elif isinstance(query, HistoryRequest):
             request.query = replace(query, key=known[keyspace].token_of(query.key))
+        elif isinstance(query, ImportRequest):
+            # So no repeat of an import can follow a client's delete: a reveal begins new epochs (S5).
+            if (staging := known[keyspace].staging) is None or staging.reveal:
+                raise PreconditionFailed(f"only a restore imports, and keyspace {keyspace} is not staged; use put")
+            request.query = replace(query, prefix=known[keyspace].prefix)
         elif isinstance(query, ScanRequest):
             start, end = token_range(known[keyspace].prefix, query.start, query.end)
             request.query = replace(query, start=start, end=end)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.errors import Forbidden, KeyspaceUnknown, MalformedRequest
 from bus_kv.protocol.batch import ABORT, TXN_STEP
-from bus_kv.protocol.requests import DataRequest, InfoRequest, ReceiptRequest, ScanRequest
+from bus_kv.protocol.requests import DataRequest, ImportRequest, InfoRequest, ReceiptRequest, ScanRequest
 from bus_kv.subjects import READ_ONLY, is_id
 
 if TYPE_CHECKING:
@@ -49,6 +49,8 @@ class Scope(NamedTuple):
             self._check_writes(request.batch.has_writes)
         elif isinstance(request, ScanRequest):
             self._check_writes(request.erase is not None)
+        elif isinstance(request, ImportRequest):
+            self._check_writes(True)
         elif isinstance(request, InfoRequest) and request.verb == "samples":
             raise Forbidden("samples name keys of all keyspaces; use the subject without a keyspace")
         elif isinstance(request, ReceiptRequest):

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
+    from bus_kv.protocol.imports import Import
     from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.ownership import Ownership
     from nodes.kv.table import Table, Writes
@@ -56,6 +57,8 @@ class Committed(Struct):
     gives: bool = False
     takes: bool = False
     """Whether the entry is the loss, or the gain, of a hand-over."""
+    imported: Import | None = None
+    begins_flush: bool = False
 
     @property
     def ends_flush(self) -> bool:
@@ -200,6 +203,7 @@ class Flusher:
             self._is_urgent,
             recount=0 < whole_seq <= end.last,
             size=flushed_bytes,
+            imports=[entry.imported for entry in taken if entry.imported],
         )
         self._is_urgent &= bool(self._waiting)
         self._query_disk(flush, partial(self._on_flushed, flush))
@@ -208,7 +212,9 @@ class Flusher:
         """Remove as many of the oldest entries as fit into one flush. Return them and their size."""
         taken = [self._waiting.popleft()]
         size = taken[0].size
-        while self._waiting and not taken[-1].ends_flush and size + self._waiting[0].size <= self._flush_bytes_max:
+        while self._waiting and not (taken[-1].ends_flush or self._waiting[0].begins_flush):
+            if size + self._waiting[0].size > self._flush_bytes_max:
+                break
             taken.append(self._waiting.popleft())
             size += taken[-1].size
         return taken, size
@@ -218,7 +224,7 @@ class Flusher:
         self._busy = False
         self.mark = mark = rows[0]
         assert mark.last == flush.mark.last, "F1: the state is the log up to the mark"
-        if flush.lost or flush.takes or flush.recount:
+        if flush.lost or flush.takes or flush.recount or flush.imports:
             self._correct_sizes(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
         self.bytes -= flush.size
         self._garbage.append(self._table.flushed())

@@ -26,6 +26,8 @@ Head: TypeAlias = tuple[int, int, int, int, int]
 
 LEAF_BYTES = 280
 """Memory of a leaf and its bound, without its keys and heads."""
+KEY_BYTES_MIN = 52
+"""Memory of the shortest key in full leaves."""
 RETRY_MS = 200
 """A leaf whose expired records are not deleted is due again after this long."""
 

@@ -1,4 +1,4 @@
-"""Reads the keys on disk into the index: after a start, a snapshot, or the gain of a part.
+"""Reads the keys on disk into the index: after a start, a snapshot, an import or the gain of a part.
 
 Gets and writes do not wait for it, because they can look their keys up on disk. Work on a range of keys waits.
 """
@@ -41,8 +41,8 @@ class Indexer:
         if self._is_reading or self._clock() < self.retry_ns < NEVER_NS:
             return
         self.retry_ns = NEVER_NS
-        # The disk has all keys only after the flush of a gain, or of the log that fills the holes of a snapshot.
-        ranges, mark = store.table.unindexed - store.ranges.stale, store.flusher.mark
+        # The disk has all keys only after the flush of a gain, an import, or the log that fills a snapshot's holes.
+        ranges, mark = store.table.unindexed - store.ranges.stale - store.ranges.imported, store.flusher.mark
         if ranges and mark.last >= mark.whole_seq:
             self._is_reading = True
             query = KeysIn(0, store.group, ranges, store.knobs.index_page_keys, walk)

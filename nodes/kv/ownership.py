@@ -2,6 +2,7 @@
 
 The log determines ownership, never the map. A gain counts from its commit, a loss from its append (R11). A regained
 range is served only after its old records are gone, and a part only after the disk has given its rows to the group.
+A keyspace is not served from the append of an import until its flush.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ class Ownership:
         """Uncommitted changes that this primary has appended."""
         self._unflushed: list[tuple[int, Ranges]] = []
         """(seq, tokens) of the committed losses and hand-overs after the mark."""
+        self._appended_imports: list[Ranges] = []
+        self._imports: dict[Ranges, int] = {}
+        """The keyspaces of this primary's uncommitted imports, and the last seq of committed ones after the mark."""
 
     @property
     def end(self) -> Ranges:
@@ -72,6 +76,11 @@ class Ownership:
         return stale
 
     @property
+    def imported(self) -> Ranges:
+        """Tokens for which the disk lacks committed imports."""
+        return Ranges.of([keyspace.pairs[0] for keyspace in self._imports])
+
+    @property
     def is_changing(self) -> bool:
         """Whether any tokens are stale."""
         return bool(self._unflushed)
@@ -94,19 +103,29 @@ class Ownership:
         self._update()
         return lost
 
+    def append_import(self, keyspace: Ranges) -> None:
+        self._appended_imports.append(keyspace)
+        self._update()
+
+    def commit_import(self, keyspace: Ranges, seq: int) -> None:
+        del self._appended_imports[:1]
+        self._imports[keyspace] = seq
+        self._update()
+
     def rollback(self) -> None:
-        self._appended = []
+        self._appended, self._appended_imports = [], []
         self._update()
 
     def flushed(self, mark: Mark) -> None:
-        if self._unflushed:
+        if self._unflushed or self._imports:
+            self._imports = {keyspace: seq for keyspace, seq in self._imports.items() if seq > mark.last}
             self._unflushed = [(seq, lost) for seq, lost in self._unflushed if seq > mark.last]
             self._update()
 
     def _update(self) -> None:
         served = self.committed - self.stale
-        for change in self._appended:
-            served -= change.lose
+        for tokens in {*self._imports, *self._appended_imports, *[change.lose for change in self._appended]}:
+            served -= tokens
         self.losses += (self.served - served) != NO_TOKENS
         self.served = served
         assert not served - self.committed, "R11: a gain counts from its commit"

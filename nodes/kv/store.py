@@ -27,13 +27,14 @@ from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavail
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, split_batch
 from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, WRITE, LogRecord, decode_entry
+from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
 from bus_kv.protocol.messages import checked_change, checked_group
-from bus_kv.protocol.ranges import NO_KEYSPACE
+from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS
 from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.expiry import is_expired
 from nodes.kv.flush import Committed, Flusher
+from nodes.kv.imports import Imports, read_import
 from nodes.kv.indexer import Indexer
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
@@ -156,7 +157,7 @@ class Store:
         self.locks = Locks(mark.held)
         self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
         self.loader = Loader(group, self.table, query_disk)
-        self.indexer = Indexer(self, clock)
+        self.indexer, self.imports = Indexer(self, clock), Imports(self)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
         self._trimmed_at = (0, 0)
         """The applied and the flushed seq when the dedup window was last brought within its limits."""
@@ -379,6 +380,8 @@ class Store:
                 self._created = record.decoded.created
             first += record.seqs
             committed.size += len(record.body)
+            if record.kind == IMPORT:
+                self.imports.apply(record.decoded, committed)
         self._apply_batches(committed.batches, entry)
         while self._uncommitted and self._uncommitted[0].last <= entry.last:
             self._uncommitted.popleft()
@@ -426,6 +429,8 @@ class Store:
                 self._last_delete = entry.epoch, entry.last
             keys += logged.outcomes.count(b.CREATED) - deleted
             data_bytes += logged.data_bytes
+        if self.imports.run:
+            self.imports.note_writes(writes)
         self.table.apply(writes, batches, keys, data_bytes)
 
     def rollback(self, reason: str) -> None:
@@ -625,7 +630,7 @@ class Store:
     def _apply_change(self, committed: Committed, change: RangesChange, entry: LogEntry) -> None:
         if change.hand_over.number:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
-        committed.lost = self.ranges.commit(change, entry.last)
+        committed.lost, self.imports.run = self.ranges.commit(change, entry.last), NO_TOKENS
         part = self._parts[change.hand_over.part] if committed.takes else None
         self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
         # Gained keys have their earlier changes only on disk, and watches must notice a loss.
@@ -664,6 +669,8 @@ def _decode_record(record: LogRecord, epoch: int, first: int, time_ms: int) -> A
         return checked_group(record.header)
     if record.kind == RANGES:
         return checked_change(record.header)
+    if record.kind == IMPORT:
+        return read_import(record, epoch, first)
     if record.kind == DISCARDED:
         bodies = shaped(record.header, list[bytes])
         return [logged for body in bodies for logged in logged_in(decode_entry(body))]

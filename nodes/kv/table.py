@@ -18,7 +18,7 @@ from bus_kv.core.disk import HEAD, NEVER_MS, Unread
 from bus_kv.protocol.batch import CREATED, DELETED
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
-from nodes.kv.index import Index
+from nodes.kv.index import KEY_BYTES_MIN, Index
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -93,7 +93,8 @@ class Table:
 
     @property
     def index_bytes(self) -> int:
-        return self._index.bytes
+        """The memory of the index. While it is built, this is the least that it will take."""
+        return max(self._index.bytes, self.keys * KEY_BYTES_MIN if self.unindexed else 0)
 
     @property
     def sizes(self) -> tuple[int, int]:
@@ -255,7 +256,7 @@ class Table:
         self._absent = {key for key in self._absent if not lost.has(key)}
 
     def take(self, part: Ranges) -> None:
-        """Note that the disk will gain the keys of a part."""
+        """Note that the disk will gain the keys of a part or of an import."""
         self.range_changes += 1
         self.unindexed |= part
 

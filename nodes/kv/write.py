@@ -431,8 +431,7 @@ class Evaluator:
         """Fail an operation without deciding it, so that it can be sent again when there is room."""
         if self._has_copies:
             del self._evaluated[self.batch.clients[i], self.batch.numbers[i]]
-        message = "the primary has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
-        self._fail([i], Overloaded(message, retriable=False))
+        self._fail([i], no_memory())
 
     def _fail(self, operations: Iterable[int], failure: BusKVError) -> None:
         self.failures |= dict.fromkeys(operations, failure.to_body())
@@ -520,3 +519,8 @@ def data_bytes_added(writes: Writes, before: Mapping[bytes, Known | None]) -> in
     new = [len(key) + len(r[0]) for key, r in writes.items() if r is not None]
     old = [len(key) + len(r[0]) for key, r in before.items() if r is not None]
     return sum(new) - sum(old) - PREFIX_BYTES * (len(new) - len(old))
+
+
+def no_memory() -> BusKVError:
+    message = "the primary has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
+    return Overloaded(message, retriable=False)

@@ -54,7 +54,7 @@ class Damaged(BackupError):
 
 
 class Row(NamedTuple):
-    """A change of a key. A value from the scan of a full backup has no `time`."""
+    """A change of a key. A value from the export of a full backup has no `time`."""
 
     key: bytes
     value: bytes | None
@@ -125,6 +125,12 @@ def table_of_records(keyspace: str, records: Any) -> Any:
 def table_of_changes(keyspace: str, rows: Sequence[Row]) -> Any:
     columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
     return pa.table(columns, schema=_SCHEMA) if rows else _SCHEMA.empty_table()
+
+
+def rows_of(table: Any) -> list[Row]:
+    """Convert a table with the columns of `Row`."""
+    columns = [column.cast(pa.int64()) if column.type == _TIME else column for column in table.columns]
+    return [*map(Row, *[column.to_pylist() for column in columns])]
 
 
 def backup_id(time_ms: int, run: str) -> str:
@@ -243,13 +249,12 @@ class Folder:
             return data
         raise Damaged(f"{self.name}/{file.path} is damaged: {problem}")
 
-    def read_rows(self, file: DataFile) -> list[Row]:
+    def read_table(self, file: DataFile) -> Any:
+        """Return an Arrow table with the columns of `Row`."""
         data = self.read_checked(file)
         with self._failing(f"decode {file.path}"):
             table = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(use_threads=False)
-            columns = [table[name] for name in Row._fields]
-        columns = [c.cast(pa.int64()) if c.type == _TIME else c for c in columns]
-        return [*map(Row, *[column.to_pylist() for column in columns])]
+            return table.select(Row._fields)
 
     # ---- deletion ----
 

@@ -5,20 +5,21 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.client.admin import min_copies_for
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.watch import Cursor
+from bus_kv.tools.backup.fill import fill, importable, patiently
 from bus_kv.tools.backup.state import chains, state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from bus_kv.client.client import Client
-    from bus_kv.tools.backup.folder import Folder, Manifest, Row
+    from bus_kv.tools.backup.folder import Folder, Manifest
 
-SLICE_ROWS = 10_000
 CLEANUP_S = SERVING_S = 15.0
 EPOCH_MARGIN = 1_000_000
 """The backed-up cluster has gone through fewer epochs than this since its last backup (B6)."""
@@ -72,13 +73,20 @@ async def restore(
             await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name
         for name, target in names.items():
             result = results[target] = Restored()
-            reader = state(folder, files[name])
-            for file in files[name]:
-                rows = await asyncio.to_thread(reader.__next__)
-                for start in range(0, len(rows), SLICE_ROWS):
-                    advance(done + file.rows * start / len(rows), total)
-                    await _put(db, staged[name].result(), rows[start : start + SLICE_ROWS], result)
-                advance(done := done + file.rows, total)
+            reader, own = state(folder, files[name]), staged[name].result()
+            read = partial(asyncio.to_thread, _read, reader, manifest.keyspaces[name].policy)
+            reading = asyncio.ensure_future(read())
+            try:
+                for file in files[name]:
+                    rows, expired = await reading
+                    reading = asyncio.ensure_future(read())  # the next file is read while this one is sent
+                    await fill(db, own, rows)
+                    result.keys, result.expired = result.keys + rows.num_rows, result.expired + expired
+                    advance(done := done + file.rows, total)
+            finally:
+                reading.cancel()
+        for filled in staged.values():  # a count waits for the index, which a revealed keyspace should have
+            await patiently(db.count, keyspace=filled.result(), consistency="quorum")
         replaced = await _replaceable(db, names.values(), replace)
         is_revealing = True
         await db.reveal_keyspaces([own.result() for own in staged.values()], replace=replaced)
@@ -115,17 +123,12 @@ async def _until_serving(db: Client) -> None:
         await asyncio.sleep(0.2)
 
 
-async def _put(db: Client, keyspace: str, rows: list[Row], result: Restored) -> None:
-    now_ms = time.time() * 1000
-    live = [row for row in rows if row.expires_at is None or row.expires_at > now_ms]
-    await db.put_many(
-        [(row.key, row.value or b"") for row in live],
-        keyspace=keyspace,
-        consistency="quorum",
-        expires_at={row.key: row.expires_at for row in live if row.expires_at is not None},
-    )
-    result.keys += len(live)
-    result.expired += len(rows) - len(live)
+def _read(reader: Iterator[Any], policy: str) -> tuple[Any, int]:
+    """Return the rows to import from the next file, and the number of those that have expired."""
+    if (records := next(reader, None)) is None:
+        return None, 0
+    rows = importable(records, policy)
+    return rows, records.num_rows - rows.num_rows
 
 
 async def _replaceable(db: Client, targets: Iterable[str], replace: bool) -> list[str]:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from bus_kv.tools.backup.folder import BackupError, Damaged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from bus_kv.tools.backup.folder import DataFile, Folder, Manifest, Row
+    from bus_kv.tools.backup.folder import DataFile, Folder, Manifest
 
 
 class Verified(NamedTuple):
@@ -38,24 +41,27 @@ def chains(folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()) 
     return files
 
 
-def state(folder: Folder, chain: list[DataFile]) -> Iterator[list[Row]]:
-    """Yield, for each file of a chain, its rows that are the current value of their key.
+def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
+    """Yield, for each file of a chain, an Arrow table with its rows that are the current value of their key.
 
-    The rows are read from the newest to the oldest, so the first row of a key decides. The scan of a full backup comes
-    before all changes, and has each key once. So only the keys that have changed since then are kept in memory.
+    The rows are read from the newest to the oldest, so the first row of a key decides. The export of a full backup
+    comes before all changes, and has each key once. So only the keys that have changed since then are kept in memory.
     """
     later: dict[bytes, tuple[int, int]] = {}
     for file in chain:
+        rows = folder.read_table(file)
+        changes, records = rows.filter(pc.is_valid(rows["time"])), rows.filter(pc.is_null(rows["time"]))
+        columns = [changes[name].to_pylist() for name in ("key", "op", "epoch", "seq")]
         current = []
-        for row in reversed(folder.read_rows(file)):
-            version, newer = (row.epoch, row.seq), later.get(row.key)
-            if newer is None and row.op == "put":
-                current.append(row)
-            elif newer is not None and newer <= version and row.time is not None:
-                raise Damaged(f"{folder.name}/{file.path}: versions of {row.key!r} do not rise")
-            if row.time is not None:
-                later[row.key] = version
-        yield current[::-1]
+        for at, (key, op, epoch, seq) in reversed([*enumerate(zip(*columns, strict=True))]):
+            if (newer := later.get(key)) is None and op == "put":
+                current.append(at)
+            elif newer is not None and newer <= (epoch, seq):
+                raise Damaged(f"{folder.name}/{file.path}: versions of {key!r} do not rise")
+            later[key] = epoch, seq
+        if later and records.num_rows:
+            records = records.filter(pc.invert(pc.is_in(records["key"], pa.array([*later], pa.binary()))))
+        yield pa.concat_tables([records, changes.take(pa.array(current[::-1], pa.int64()))])
 
 
 def verify(folder: Folder, ids: Collection[str], advance: Callable[[int, int], None]) -> Verified:

@@ -106,13 +106,14 @@ async def write_dump(call: Call, writer: DumpWriter, contents: Contents, rows: A
 
 
 async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | None, names: list[str]) -> None:
+    from bus_kv.tools.backup.folder import rows_of
     from bus_kv.tools.backup.state import chains, state
 
     async def rows() -> AsyncIterator[DumpRow]:
         for name, chain in files.items():
             reader = state(folder, chain)
             for _ in chain:
-                for row in await in_thread(reader.__next__):
+                for row in rows_of(await in_thread(reader.__next__)):
                     version = row.epoch, row.seq
                     yield DumpRow(name, row.key, row.value or b"", version, row.expires_at)
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
+import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -33,6 +34,7 @@ from nodes.storage.schema import (
     within,
 )
 from nodes.storage.state.file import Change, transaction
+from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
 from nodes.storage.state.layout import records_in
 from nodes.storage.state.snapshot import decode_chunk
 from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
@@ -178,6 +180,7 @@ class FlushWriter:
             "rolled_back": _Source(_OPERATIONS),
             "traces": _Source(_TRACES),
             "txns": _Source(_TXNS),
+            "imported": _Source(IMPORTED),
         }
         for name, source in self._sources.items():
             self._cursor.register(name, source)
@@ -198,6 +201,7 @@ class FlushWriter:
             "txns": _txns(done),
             "rolled_back": _operations(undone),
             "traces": _traces([*done, *undone]),
+            "imported": imported_rows(flush.imports),
         }
         scope = self._file.scopes[flush.group]
         keys, values = rows["operations"]["key"], rows["operations"]["value"]
@@ -205,13 +209,17 @@ class FlushWriter:
             source.rows = rows[name]
 
         try:
-            self._file.change(lambda _: self._write(flush, scope), self._cursor)
-            return int(keys.nbytes + values.nbytes + OPERATION_BYTES * len(keys))
+            self._file.change(lambda _: self._write(flush, scope, has_repeats=False), self._cursor)
+        except duckdb.ConstraintException:  # rare, and to look for repeated imports would read all keys
+            self._file.change(lambda _: self._write(flush, scope, has_repeats=True), self._cursor)
         finally:
             for source in self._sources.values():
                 source.clear()
+        return int(keys.nbytes + values.nbytes + OPERATION_BYTES * len(keys) + rows["imported"].nbytes)
 
-    def _write(self, flush: Flush, scope: Scope) -> Change:
+    def _write(self, flush: Flush, scope: Scope, *, has_repeats: bool) -> Change:
+        if flush.imports:
+            flush = replace(flush, mark=self._import(flush, scope, has_repeats))
         written = 0
         for name in ("operations", "rolled_back"):
             self._store_large(self._sources[name].rows, f"(SELECT key, epoch, {_SEQ} AS seq, value FROM {name})")
@@ -224,6 +232,22 @@ class FlushWriter:
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
         self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
         return self._change(flush, records_in(scope.segments))
+
+    def _import(self, flush: Flush, scope: Scope, has_repeats: bool) -> Mark:
+        """Write the imports, and return the mark with the keys that they have created."""
+        mark = flush.mark
+        self._store_large(self._sources["imported"].rows, "imported")
+        for segment in scope.segments:
+            rows = f"(FROM imported WHERE {_is_own(segment)})"
+            if has_repeats:
+                first = "row_number() OVER (PARTITION BY key ORDER BY epoch, seq) = 1"
+                rows = f"(FROM {rows} ANTI JOIN {segment.table} USING (key) QUALIFY {first} ORDER BY epoch, seq)"
+            created = self._counted(mark, rows, "true")
+            mark = _plus(mark, created.keys, created.data_bytes)
+            stored = f"* REPLACE ({self._stored_value} AS value)"
+            self._cursor.execute(f"INSERT INTO {segment.table} SELECT {stored} FROM {rows}")
+        note_imports(self._cursor, flush)
+        return mark
 
     @property
     def _stored_value(self) -> str:

@@ -9,6 +9,7 @@ import random
 import re
 import shutil
 from contextlib import suppress
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import duckdb
@@ -17,13 +18,15 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.client.client import Client
+from bus_kv.errors import CursorTooOld, MalformedRequest, OutcomeUnknown, PreconditionFailed
 from bus_kv.knobs import Knobs
 from bus_kv.tools.backup import history, take
-from bus_kv.tools.backup.folder import BackupError, Folder
+from bus_kv.tools.backup.folder import BackupError, Folder, rows_of
 from bus_kv.tools.backup.restore import restore
 from bus_kv.tools.backup.state import chains, state
 from tests.support.cluster import Cluster, cluster_on, unique, until
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_fork
+from tests.support.imports import chunk_of
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.s3 import s3_server
 from tests.support.slow import slow
@@ -76,7 +79,7 @@ async def offline(*arguments: Any) -> Ran:
 
 def rows_in(folder: Folder, manifest: Manifest, keyspace: str) -> dict[bytes, Row]:
     chain = chains(folder, manifest)[keyspace]
-    rows = [row for rows in state(folder, chain) for row in rows]
+    rows = [row for rows in state(folder, chain) for row in rows_of(rows)]
     assert len({row.key for row in rows}) == len(rows)
     return {row.key: row for row in rows}
 
@@ -242,6 +245,63 @@ async def test_a_full_backup_outlasts_writes_and_a_move_during_its_export(
     assert chunks[1]["rest"]
 
 
+@in_module
+async def test_only_a_staged_keyspace_takes_imports_and_a_repeat_changes_nothing(kv: Client, space: str):
+    name, large = unique("k"), os.urandom(50_000)
+    staged = await kv.stage_keyspace(name, split_at=["m"])
+
+    async def send(values: dict[bytes, bytes], keyspace: str = staged) -> int:
+        return int(
+            (await kv.call("import", {"keyspace": keyspace, "start": min(values), "rows": chunk_of(values)}))[
+                "imported"
+            ]
+        )
+
+    assert await send({b"a": b"", b"b": large}) == 2
+    assert await send({b"b": b"again", b"c": b"1"}) == 2
+    first = await kv.get("c", keyspace=staged)  # waits for the flush
+    assert await send({b"c": b"again"}) == 1
+    with pytest.raises(MalformedRequest, match="ascending"):
+        await send({b"e": b"", b"d": b""})
+    await kv.reveal_keyspaces([staged])
+    assert await contents(kv, name) == {b"a": (b"", None), b"b": (large, None), b"c": (b"1", None)}
+    assert (await kv.get("c", keyspace=name)).version == first.version
+    with pytest.raises(CursorTooOld):  # the oplog does not have them
+        await (await kv.watch(keyspace=name, since="beginning")).fetch(0)
+    for keyspace in (name, space):
+        with pytest.raises(PreconditionFailed, match="not staged"):
+            await send({b"x": b""}, keyspace)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["range", "hash"])
+async def test_a_restore_outlasts_a_move_and_the_death_of_a_primary(
+    nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, policy: str
+):
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster, connect(cluster) as db:
+        await db.create_keyspace("old", policy=policy, shards=1 if policy == "hash" else None)
+        await db.put_many({b"k%05d" % i: os.urandom(i % 5000) for i in range(6000)}, keyspace="old", ttl_ms=3_600_000)
+        folder = Folder(str(tmp_path / "backup"))
+        manifest, call, sent = await back_up(db, folder, "old"), db.call, count(1)
+
+        async def disturb(verb: str, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
+            reply = await call(verb, fields, **options)
+            if verb == "import" and next(sent) == 2:
+                (shard,) = [s for s in (await db.map())["shards"] if s["keyspace"] == fields["keyspace"]]
+                await db.move_shard(shard["id"], "taker")
+                (group,) = [g for g in (await db.map())["groups"] if g["id"] == "taker"]
+                await call(verb, fields)
+                cluster.kill(group["primary"])
+                raise OutcomeUnknown("the reply was lost")
+            return reply
+
+        monkeypatch.setattr(db, "call", disturb)
+        restored = await restore(db, folder, manifest, {"old": "new"}, replace=False, advance=lambda *_: None)
+        assert restored["new"].keys == 6000
+        assert next(sent) > 10
+        assert await contents(db, "new") == await contents(db, "old")
+
+
 @pytest.mark.slow
 async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
@@ -336,7 +396,7 @@ async def test_a_default_keyspace_with_keys_is_not_replaced_silently(nats_url: s
 
 @pytest.mark.slow
 @in_module
-@pytest.mark.parametrize("step", ["stage_keyspace", "put_many", "reveal_keyspaces"])
+@pytest.mark.parametrize("step", ["stage_keyspace", "count", "reveal_keyspaces"])
 async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_taken_effect(
     kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ):

@@ -21,7 +21,7 @@ from bus_kv.knobs import KEY_BYTES_MAX, Knobs
 from bus_kv.local.nats_program import find_nats_server
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
-from bus_kv.tools.backup.folder import Folder
+from bus_kv.tools.backup.folder import Folder, rows_of
 from bus_kv.tools.backup.state import chains, state
 from bus_kv.tools.backup.take import Backup
 from tests.clients.programs import LANGUAGES, ask, command, running
@@ -209,7 +209,7 @@ async def test_a_full_and_an_incremental_backup_hold_them(filled: Filled, tmp_pa
         backup = Backup(filled.db, folder, print)
         assert bool(await backup.plan(["default"])) == is_full
         chain = chains(folder, await backup.take(lambda _rows: None))["default"]
-        rows = sorted(row for rows in state(folder, chain) for row in rows)
+        rows = sorted(row for rows in state(folder, chain) for row in rows_of(rows))
         assert [digest(row.key, row.value) for row in rows] == filled.digests
         if is_full:
             await filled.db.put_many(filled.data)

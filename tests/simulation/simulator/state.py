@@ -24,6 +24,7 @@ from bus_kv.core.disk import (
 )
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.logged import seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
 from nodes.kv.dedup import FirstResult, Run, run_of
@@ -80,8 +81,10 @@ class Group:
         """Apply a flush and return its result. A giver's flush fills `part`, and a taker's empties it."""
         if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
             raise Violation(f"R11: group {flush.group} has written a key that it does not have")
-        self._write(flush)
         self.mark = flush.mark
+        for logged in flush.imports:
+            self._import(logged)
+        self._write(flush)
         more: list[Any] = []
         if flush.gives:
             more = [self._give(part or Group())]
@@ -94,6 +97,12 @@ class Group:
             keys, size = self._sizes(ALL_TOKENS)
             self.mark = replace(self.mark, keys=keys, data_bytes=size)
         return [self.mark, *more]
+
+    def _import(self, logged: Import) -> None:
+        for seq, row in enumerate(decode_chunk(logged.chunk).to_pylist(), logged.first):
+            if (token := logged.prefix + row["key"]) not in self.rows:
+                self._add_rows([(token, (0, (row["value"], logged.epoch, seq, row["expires_at"] or None)))])
+                self._count(1, 1, len(row["key"]) + len(row["value"]))
 
     def _give(self, part: Group) -> Mark:
         ranges = self.mark.handed.ranges

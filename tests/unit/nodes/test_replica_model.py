@@ -1,4 +1,4 @@
-"""Compares one replica with a dictionary under writes, reads, scans, lost ranges, flushes and restarts.
+"""Compares one replica with a dictionary under writes, reads, scans, imports, lost ranges, flushes and restarts.
 
 The disk handles a query in two steps: it executes the query, and later it delivers the result. Other events may come
 in between. A restart between the steps of a flush finds a mark that the replica has never seen.
@@ -30,6 +30,7 @@ from nodes.kv.store import Recovered
 from nodes.replica import Replica
 from nodes.replication.local_log import Environment
 from tests.simulation.simulator import state
+from tests.support.imports import chunk_of
 from tests.support.maps import KEYSPACE, PREFIX, WHOLE, a_group
 from tests.support.slow import slow
 from tests.support.trio import calling
@@ -71,6 +72,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         """Keys with a TTL."""
         self.disk = state.Group()
         self.log: list[EntryRow] = []
+        self.untrimmed: list[EntryRow] = []
         self.now_ns = 0
         self.number = self.losses = 0
         self.sent: list[tuple[Batch, BatchReply]] = []
@@ -115,9 +117,16 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.replica.log.activate(group)
         self.turn()
 
+    @rule()
+    def replay_everything(self) -> None:
+        """Start without a state. Like a backup that lags, the replica applies many entries before its first flush."""
+        self.disk, self.log = state.Group(), [*self.untrimmed]
+        self.restart()
+
     def turn(self) -> None:
         rows, row = self.replica.log.take_rows()
-        self.log += [entry for entry in rows if isinstance(entry, EntryRow)]
+        for log in (self.log, self.untrimmed):
+            log += [entry for entry in rows if isinstance(entry, EntryRow)]
         if rows or row:
             self.replica.log.on_durable()
         self.replica.run_deferred()
@@ -165,7 +174,9 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule()
     def wait_for_the_disk(self) -> None:
-        for _ in range(200):
+        for _ in range(500):
+            if not self.asked and self.replica.store.ranges.imported:
+                self.time_passes()
             if not self.asked:
                 return
             self.execute_query(0)
@@ -215,11 +226,24 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.replica.store.change_ranges(RangesChange(self.losses, lose, gain))
         self.turn()
 
+    @rule(rows=st.dictionaries(KEYS, st.binary(max_size=4), min_size=1, max_size=4))
+    def import_rows(self, rows: dict[bytes, bytes]) -> None:
+        """Import records, of which some keys may exist. Earlier requests must have ended, as before a restore."""
+        store, keys = self.replica.store, sorted(rows)
+        if store.ranges.served:
+            self.wait_for_the_disk()
+        first, self.losses = store.log.last[1] + 1, self.losses + 1
+        assert store.imports.append(PREFIX, chunk_of({key: rows[key] for key in keys})) == len(rows)
+        for seq, key in enumerate(keys, first):
+            if key not in self.model:
+                self.model[key], self.versions[key] = rows[key], (store.log.epoch, seq)
+        self.turn()
+
     # ---- requests ----
 
     def send(self, request: Request) -> None:
         """A request may be refused only because of a lost range."""
-        deliver, losses, stale = request.on_reply, self.losses, self.replica.store.ranges.stale
+        deliver, losses, stale = request.on_reply, self.losses, WHOLE - self.replica.store.ranges.served
 
         def on_reply(reply: Any) -> None:
             may_fail = stale or losses != self.losses
@@ -380,7 +404,7 @@ class ReplicaMachine(RuleBasedStateMachine):
     @rule(keys=st.lists(KEYS, min_size=1, max_size=6))
     def read_until_all_is_answered(self, keys: list[bytes]) -> None:
         """Request omitted values again until all have arrived."""
-        if self.replica.store.ranges.stale:
+        if WHOLE - self.replica.store.ranges.served:
             self.wait_for_the_disk()
         while keys:
             left = self.send_gets(keys)
@@ -470,8 +494,8 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_counters_are_right(self) -> None:
-        if not hasattr(self, "replica") or self.replica.store.ranges.stale:
-            return  # the flush corrects the totals after a loss
+        if not hasattr(self, "replica") or WHOLE - self.replica.store.ranges.served:
+            return  # the flush corrects the totals after a loss or an import
         if self.replica.log.applied_seq == self.replica.log.last[1]:
             sizes = sum(len(key) + len(value) for key, value in self.model.items())
             assert self.replica.store.table.keys == len(self.model)
@@ -515,6 +539,25 @@ def test_a_page_read_before_a_flush_is_not_used_after_it() -> None:
     machine.flush_overtakes()
     machine.wait_for_the_disk()
     assert len(machine.pages) == 1
+
+
+@pytest.mark.parametrize("flush_bytes", [1, 1 << 20])
+def test_a_replica_that_lags_stores_imports_and_writes_in_the_order_of_the_log(flush_bytes: int) -> None:
+    machine = rig(flush_bytes)
+    for value in (b"1", b"2"):
+        machine.write([(b"a", None), (b"b", b"written"), (b"c", None)])
+        machine.import_rows({b"a": value, b"b": value})
+        machine.import_rows({b"a": b"repeated", b"c": value})
+        while WHOLE - machine.replica.store.ranges.served:
+            machine.flush_overtakes()
+        machine.wait_for_the_disk()
+    assert machine.model == {b"a": b"2", b"b": b"written", b"c": b"2"}
+    machine.replay_everything()
+    while WHOLE - machine.replica.store.ranges.served:
+        machine.flush_overtakes()
+    machine.read([b"a", b"b", b"c"])
+    machine.count(b"", None, None)
+    machine.the_counters_are_right()
 
 
 def test_runs_read_before_a_flush_are_not_used_after_it() -> None:

@@ -71,7 +71,7 @@ def assert_every_read_agrees(state: State, writer: Writer) -> None:
     assert sorted([row["key"], row["value"]] for row in pq.read_table(path).to_pylist()) == records
     for key in {row[4] for row in oplog[:8]}:
         assert [*versions(state, key)] == [(row[0], row[1], row[5]) for row in oplog[::-1] if row[4] == key]
-    changes, after = [], (0, 0)
+    changes, after = list[Any](), (0, 0)
     while rows := state.ask(ChangesRead(1, "g1", WHOLE, (b"", None), after, (mark.epoch, mark.last), 99, MB))[1:]:
         changes, after = changes + [row[:4] for row in rows], rows[-1][:2]
     assert changes == [(row[0], row[1], row[4], row[5]) for row in oplog]

@@ -1,0 +1,51 @@
+"""Writes the imports of a flush. They create the records that are absent, and leave nothing in the oplog."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from bus_kv.core.disk import clipped_origins
+from bus_kv.protocol.imports import decode_chunk
+from bus_kv.protocol.ranges import Ranges, token_range
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from duckdb import DuckDBPyConnection
+
+    from bus_kv.core.disk import Flush
+    from bus_kv.protocol.imports import Import
+
+IMPORTED = pa.schema(
+    {
+        "key": pa.binary(),
+        "value": pa.binary(),
+        "value_bytes": pa.int32(),
+        "epoch": pa.int64(),
+        "seq": pa.int64(),
+        "expires_at": pa.int64(),
+    }
+)
+
+
+def imported_rows(imports: Iterable[Import]) -> Any:
+    """Build the table of the records of these imports."""
+    tables = [IMPORTED.empty_table()]
+    for prefix, chunk, epoch, first, _ in imports:
+        keys, values, times = decode_chunk(chunk).columns
+        tokens, count = pc.binary_join_element_wise(prefix, keys, b""), len(keys)
+        versions = pa.repeat(epoch, count), pc.cumulative_sum(pa.repeat(1, count), start=first - 1)
+        expires_at = pc.if_else(pc.equal(times, 0), None, times)
+        tables.append(pa.table([tokens, values, pc.binary_length(values), *versions, expires_at], schema=IMPORTED))
+    return pa.concat_tables(tables)
+
+
+def note_imports(db: DuckDBPyConnection, flush: Flush) -> None:
+    """Record that the oplog lacks the imports, so that a watch from before them reports a gap."""
+    for logged in {logged.prefix: logged for logged in flush.imports}.values():
+        for start, end, created, *_ in clipped_origins(flush.mark.origins, Ranges(token_range(logged.prefix))):
+            row = [start, end, created, logged.epoch, logged.last, flush.mark.time_ms]
+            db.execute("INSERT INTO state.forgotten VALUES (?, ?, ?, ?, ?, ?)", row)
