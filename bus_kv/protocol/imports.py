@@ -34,6 +34,11 @@ class Import(NamedTuple):
     epoch: int
     first: int
     last: int
+    key_bytes: int
+
+    @classmethod
+    def of(cls, prefix: bytes, chunk: bytes, rows: Any, epoch: int, first: int) -> Import:
+        return cls(prefix, chunk, epoch, first, first + len(rows) - 1, pc.sum(pc.binary_length(rows["key"])).as_py())
 
     @property
     def size(self) -> int:

@@ -319,6 +319,9 @@ class Retried:
 class Query(Protocol):
     """A request to one group that is not a batch, such as a page of a scan."""
 
+    has_changed: bool
+    """Whether two attempts have asked for different things, so that a late reply could be misread."""
+
     @property
     def request_id(self) -> str | None:
         """None for a query that only reads."""
@@ -413,7 +416,8 @@ class PendingBatch(Retried):
         if self.is_impatient:
             head["impatient"] = True
         if self.query is not None:
-            return {**head, **self.query.fields()}, 3 * KEY_BYTES_MAX + ENVELOPE_BYTES
+            fields = self.query.fields()
+            return head | fields, 3 * KEY_BYTES_MAX + ENVELOPE_BYTES + len(fields.get("import", b""))
         batch = self.batch.encode()
         return {**head, "batch": batch}, len(batch) + ENVELOPE_BYTES // 2
 

@@ -380,7 +380,12 @@ class Router:
 
     def _on_late_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
         """Accept an abandoned attempt's reply if nothing in it failed. Otherwise a slow node would complete nothing."""
-        if not pending.id or reply is None or isinstance(reply, BusKVError):
+        if (
+            not pending.id
+            or reply is None
+            or isinstance(reply, BusKVError)
+            or (pending.query and pending.query.has_changed)
+        ):
             return None
         is_partial = isinstance(reply, tuple) and b.UNANSWERED in reply[0].outcomes
         if isinstance(reply, tuple) and reply[0].failures:

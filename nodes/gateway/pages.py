@@ -50,7 +50,7 @@ class Page:
     def __init__(self, request: ShardRequest, trace: str = "", identity: int | None = None) -> None:
         """With `identity`, the page is only valid in the keyspace that has this `Keyspace.identity` (S7)."""
         self.request, self.trace, self._identity = request, trace, identity
-        self._is_replaced = False
+        self._is_replaced = self.has_changed = False
         self.group_request = request
         """The request for the current group. A scan is clipped to one stretch."""
         self._resume_at: bytes | None = None
@@ -100,7 +100,9 @@ class Page:
         if not found:
             return None
         stretch = found[-1 if request.reverse else 0]
-        self.group_request, self._resume_at = within(request, stretch.start, stretch.end)
+        clipped, self._resume_at = within(request, stretch.start, stretch.end)
+        self.has_changed |= self.group_request is not request and self.group_request != clipped
+        self.group_request = clipped
         return stretch.group
 
     def _group_for_receipt(self, request: ReceiptRequest, map: ShardMap) -> str | None:

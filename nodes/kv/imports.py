@@ -47,7 +47,7 @@ class Imports:
         if count < rows.num_rows:
             chunk = encode_chunk(rows[:count])
         first = store.log.last[1] + 1
-        logged = Import(prefix, chunk, store.log.epoch, first, first + count - 1)
+        logged = Import.of(prefix, chunk, rows[:count], store.log.epoch, first)
         store.log.append(LogRecord(IMPORT, prefix, chunk, count, logged), len(chunk))
         store.ranges.append_import(Ranges(token_range(prefix)))
         return count
@@ -61,9 +61,9 @@ class Imports:
         if tokens - self.run:
             self.run |= tokens
             committed.begins_flush = True  # a flush stores its imports before its writes
-            store.table.lose(tokens)
-            store.table.take(tokens)
+            store.table.forget(tokens)
             store.recent.restart((logged.epoch, logged.last))
+        store.table.expect(logged.last - logged.first + 1, logged.key_bytes)
         committed.imported, committed.size = logged, max(logged.size, committed.size)
         ranges.commit_import(keyspace, logged.last)
 
@@ -77,6 +77,7 @@ class Imports:
 def read_import(record: LogRecord, epoch: int, first: int) -> Import:
     """Decode a record of the log. Raises MalformedRequest."""
     prefix = shaped(record.header, _Prefix)
-    if checked_chunk(record.body, keyspace_in(prefix)[1], _ANY_SIZE).num_rows != record.seqs:
+    rows = checked_chunk(record.body, keyspace_in(prefix)[1], _ANY_SIZE)
+    if rows.num_rows != record.seqs:
         raise MalformedRequest("an import takes one seq for each row")
-    return Import(prefix, record.body, epoch, first, first + record.seqs - 1)
+    return Import.of(prefix, record.body, rows, epoch, first)

@@ -26,8 +26,8 @@ Head: TypeAlias = tuple[int, int, int, int, int]
 
 LEAF_BYTES = 280
 """Memory of a leaf and its bound, without its keys and heads."""
-KEY_BYTES_MIN = 52
-"""Memory of the shortest key in full leaves."""
+KEY_BYTES = 50
+"""Approximate memory of a key in the index, beyond the length of its position."""
 RETRY_MS = 200
 """A leaf whose expired records are not deleted is due again after this long."""
 

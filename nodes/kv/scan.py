@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 EXAMINED_MAX = 30_000
 """Keys and leaves that one page examines. This blocks the event loop for about 20 ms."""
+EXPORTS_MAX = 6
+"""Exports of a group that wait for the disk. History, watches and the index queue behind them."""
 VERSION_BYTES = 200
 """Size of one version in a history page, without its value."""
 
@@ -35,6 +37,7 @@ VERSION_BYTES = 200
 class Scans:
     def __init__(self, store: Store, clock: Callable[[], int]) -> None:
         self._store, self._clock = store, clock
+        self._exports = 0
 
     def scan(self, request: ScanRequest, respond: Respond, deadline_ns: int = NEVER_NS) -> None:
         """Reply with a page, {"items", "next"}, or for `count_only` with {"count", "next"}.
@@ -120,9 +123,13 @@ class Scans:
         """
         assert request.export
         store, (after, until) = self._store, request.export
+        if self._exports >= EXPORTS_MAX:
+            return respond(Overloaded(f"too many backups read group {store.group}"))
         store.operations += 1
+        self._exports += 1
 
         def on_rows(rows: list[Any], failure: str | None) -> None:
+            self._exports -= 1
             if failure is not None:
                 return respond(store.unavailable(failure))
             return respond({"rows": rows[0], "after": rows[1], "next": None})

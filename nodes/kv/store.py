@@ -382,6 +382,7 @@ class Store:
             committed.size += len(record.body)
             if record.kind == IMPORT:
                 self.imports.apply(record.decoded, committed)
+                self._fail_unserved()
         self._apply_batches(committed.batches, entry)
         while self._uncommitted and self._uncommitted[0].last <= entry.last:
             self._uncommitted.popleft()
@@ -644,8 +645,12 @@ class Store:
             self.table.lose(committed.lost)
             self.locks.lose(committed.lost)
             self._last_delete = entry.epoch, entry.last
-            lost = [p for p in self._parked if not self._serves(p.batch, p.request.last_hand_over)]
-            self._fail_parked(lost, outside(self.group))
+            self._fail_unserved()
+
+    def _fail_unserved(self) -> None:
+        """Refuse the parked requests for keys that are no longer served. Their lookups would find outdated rows."""
+        unserved = [p for p in self._parked if not self._serves(p.batch, p.request.last_hand_over)]
+        self._fail_parked(unserved, outside(self.group))
 
     def _send_flush(self, flush: Flush, on_done: Callable[[list[Any], str | None], None]) -> None:
         if flush.takes:  # from now on no snapshot may read the part

@@ -18,7 +18,7 @@ from bus_kv.core.disk import HEAD, NEVER_MS, Unread
 from bus_kv.protocol.batch import CREATED, DELETED
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
-from nodes.kv.index import KEY_BYTES_MIN, Index
+from nodes.kv.index import KEY_BYTES, Index
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -79,7 +79,7 @@ class Table:
         self._urgent: dict[bytes, None] = {}
         """Those of them that were created or deleted, or have a TTL."""
         self._urgent_expires_at = NEVER_MS
-        self._hot_bytes = self._hot_bytes_max = 0
+        self._hot_bytes = self._hot_bytes_max = self._expected_bytes = 0
         self._admissions = cycle([True] + [False] * (ADMITTED_ONE_IN - 1))
         self.resize(cache_bytes_max)
 
@@ -93,8 +93,8 @@ class Table:
 
     @property
     def index_bytes(self) -> int:
-        """The memory of the index. While it is built, this is the least that it will take."""
-        return max(self._index.bytes, self.keys * KEY_BYTES_MIN if self.unindexed else 0)
+        """The memory of the index, including what imported keys will take."""
+        return self._index.bytes + self._expected_bytes
 
     @property
     def sizes(self) -> tuple[int, int]:
@@ -234,11 +234,13 @@ class Table:
         newer = dict.fromkeys(self._absent.intersection(keys) if self._absent else (), b"")
         for _, _, leaf in self._index.leaves(start, end):
             newer |= {key: HEAD.pack(*head) for key, head in leaf.items()}
+        total_bytes = self.index_bytes
         self._index.replace(start, end, keys, heads)
         self._index.update(newer)
+        self._expected_bytes = max(total_bytes - self._index.bytes, 0)
         self.unindexed -= Ranges([start, end])
         if not self.unindexed:
-            self._absent = set()
+            self._absent, self._expected_bytes = set(), 0
 
     # ---- changes of the group's ranges ----
 
@@ -253,12 +255,24 @@ class Table:
         for start, end in lost.pairs:
             self._index.replace(start, end, [], b"")
         self.unindexed -= lost
+        self._expected_bytes *= bool(self.unindexed)
         self._absent = {key for key in self._absent if not lost.has(key)}
 
     def take(self, part: Ranges) -> None:
-        """Note that the disk will gain the keys of a part or of an import."""
+        """Note that the disk will gain the keys of a part."""
         self.range_changes += 1
         self.unindexed |= part
+
+    def forget(self, tokens: Ranges) -> None:
+        """Index these tokens anew, because the disk will gain some of their keys."""
+        total_bytes = self.index_bytes
+        self.lose(tokens)
+        self.take(tokens)
+        self._expected_bytes = max(total_bytes - self._index.bytes, 0)
+
+    def expect(self, keys: int, key_bytes: int) -> None:
+        """Reserve memory for keys that the index will read from disk."""
+        self._expected_bytes += keys * KEY_BYTES + key_bytes
 
     # ---- the flush ----
 

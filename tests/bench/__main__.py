@@ -32,7 +32,7 @@ from tests.bench import comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
-from tests.bench.move import measure_moves
+from tests.bench.move import measure_copy, measure_moves
 from tests.bench.rounds import Experiment
 from tests.bench.size import measure_size
 from tests.bench.sql import measure_sql
@@ -56,6 +56,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "watchers": (measure_watchers, _PUT),
     "move": (measure_moves, _PUT),
     "move-far": (partial(measure_moves, is_far=True), _PUT),
+    "copy": (measure_copy, _PUT),
     "sql": (measure_sql, _PUT),
     "backup": (measure_backup, _PUT),
     "size": (measure_size, _PUT),
@@ -102,8 +103,9 @@ async def experiment(
     - watchers (Linux): puts with and without --watchers watchers.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.
     - move-far: like move, once, to other nodes.
+    - copy: write latency before and while one replica with all keys is copied to a spare node.
     - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
-    - backup: a backup and a restore of all keys, and write latency with and without cuts.
+    - backup: a backup and a restore of all keys, and write latency before them, meanwhile, and during cuts.
     - size (Linux): a node with --keys keys against one with --small-keys. It shows the CPU time per call, disk, memory,
       and the time from kill -9 until the node answers again.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without

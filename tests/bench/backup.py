@@ -6,12 +6,13 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 from tempfile import TemporaryDirectory
-from time import perf_counter
+from time import monotonic_ns
 from typing import TYPE_CHECKING
 
 from bus_kv.errors import ShardUnavailable
 from bus_kv.tools.bench.measure import run_callers
-from tests.bench.rounds import Spread, load_into, private_cluster
+from tests.bench.move import latency_ms, writing
+from tests.bench.rounds import Spread, load_varied, private_cluster
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
@@ -29,7 +30,7 @@ async def measure_backup(plan: Experiment, setup: Setup) -> Rows:
         groups = [f"g{i + 1}" for i in range(setup.nodes)]
         for i, group in enumerate(groups):
             await db.create_keyspace(group, group=group)
-            await load_into(db, group, data.keys[i :: setup.nodes], data.value)
+            await load_varied(db, group, data.keys[i :: setup.nodes], plan.value_bytes)
         put = partial(db.put, value=data.value, keyspace="g1")
         puts = partial(run_callers, put, data.keys[:: setup.nodes], callers=1, timing=plan.timing)
         for number in range(plan.rounds):
@@ -61,20 +62,26 @@ async def _copy(db: Client, plan: Experiment, setup: Setup, keyspaces: list[str]
     from bus_kv.tools.backup.restore import restore
     from bus_kv.tools.backup.take import Backup
 
-    data, figures = plan.data(), {}
+    data, spans = plan.data(), dict[str, tuple[int, int, int]]()
     with TemporaryDirectory(dir=setup.folder) as path:
         folder = Folder(path)
-        for kind in ("full", "incremental"):
-            if kind == "incremental":
-                await load_into(db, keyspaces[0], data.keys[:: len(keyspaces)], data.value)
-            began_s, backup = perf_counter(), Backup(db, folder, setup.note)
-            await backup.plan(keyspaces)
-            manifest = await backup.take(lambda _rows: None)
-            rows = sum(file.rows for file in manifest.files)
-            figures[f"{kind} backup, rows/s"] = rows / (perf_counter() - began_s)
-        began_s, names = perf_counter(), {name: f"{name}-copy" for name in keyspaces}
-        await restore(db, folder, manifest, names, replace=False, advance=lambda *_: None)
-        figures["restore, keys/s"] = plan.keys / (perf_counter() - began_s)
+        async with writing(db, data, ["default"]) as writes:
+            began_ns = monotonic_ns()
+            await asyncio.sleep(plan.timing.seconds)
+            figures = {"p99 of other puts before, ms": latency_ms(writes["default"], (began_ns, monotonic_ns()), 99)}
+            for kind in ("full backup", "incremental backup"):
+                if spans:
+                    await load_varied(db, keyspaces[0], data.keys[:: len(keyspaces)], plan.value_bytes)
+                began_ns, backup = monotonic_ns(), Backup(db, folder, setup.note)
+                await backup.plan(keyspaces)
+                manifest = await backup.take(lambda _rows: None)
+                spans[kind] = began_ns, monotonic_ns(), sum(file.rows for file in manifest.files)
+            began_ns, names = monotonic_ns(), {name: f"{name}-copy" for name in keyspaces}
+            await restore(db, folder, manifest, names, replace=False, advance=lambda *_: None)
+            spans["restore"] = began_ns, monotonic_ns(), plan.keys
+    for kind, (began_ns, ended_ns, rows) in spans.items():
+        figures[f"{kind}, rows/s"] = rows * 1e9 / (ended_ns - began_ns)
+        figures[f"p99 of other puts during the {kind}, ms"] = latency_ms(writes["default"], (began_ns, ended_ns), 99)
     for name in names.values():
         await db.delete_keyspace(name, force=True)
     return figures

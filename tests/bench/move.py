@@ -1,20 +1,22 @@
-"""Compares the latency of steady writes during a shard move with their latency before it."""
+"""Compares the latency of steady writes during a move of a shard or a replica with their latency before it."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import cycle, pairwise
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.client import admin
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.tools.bench.measure import Result
-from tests.bench.rounds import Spread, load_into, private_cluster
+from tests.bench.rounds import Spread, load_varied, private_cluster
 from tests.chaos.map_events import MapEvents
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from bus_kv.client.client import Client
     from bus_kv.tools.bench.workloads import Data, Rows, Setup
@@ -44,7 +46,7 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
     async with private_cluster(setup.folder, 2 * setup.nodes if is_far else setup.nodes) as (cluster, db):
         await _lay_out(db, is_far)
         setup.note(f"loading {plan.keys:,} keys")
-        await load_into(db, _MOVING, data.keys, data.value)
+        await load_varied(db, _MOVING, data.keys, plan.value_bytes)
         bus = NatsBus(cluster.connection)
         await bus.open()
         try:
@@ -53,12 +55,27 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
                 giver, taker = _GROUPS[i % 2], _GROUPS[1 - i % 2]
                 setup.note(f"moving the shard from {giver} to {taker}")
                 events.learners.clear()
-                rounds.append(await _round(db, plan, data, giver, taker))
+                rounds.append(await _round(db, plan, data, giver, taker, partial(db.move_shard, _SHARD, taker)))
+                rounds[-1] |= await _phases(db)
                 rounds[-1]["bytes copied between nodes"] = size * len(events.learners), None
         finally:
             await bus.close()
     names = dict.fromkeys(name for figures in rounds for name in figures)
     return [_row(name, [figures[name] for figures in rounds if name in figures]) for name in names]
+
+
+async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
+    """Move one replica of a group to a spare node, as after the loss of a member. Raises ClusterError."""
+    data, (giver, taker) = plan.data(), _GROUPS
+    async with private_cluster(setup.folder, setup.nodes + 1) as (_, db):
+        await _lay_out(db, is_far=False)
+        setup.note(f"loading {plan.keys:,} keys")
+        await load_varied(db, _MOVING, data.keys, plan.value_bytes)
+        members = (await admin.with_group(db, _SHARD))["members"]
+        (spare,) = {f"n{i + 1}" for i in range(setup.nodes + 1)} - {*members}
+        setup.note(f"copying a replica to {spare}")
+        figures = await _round(db, plan, data, giver, taker, partial(admin.move, db, _SHARD, members[-1], spare))
+    return [_row(name, [figure]) for name, figure in figures.items()]
 
 
 async def _lay_out(db: Client, is_far: bool) -> None:
@@ -71,19 +88,21 @@ async def _lay_out(db: Client, is_far: bool) -> None:
         await db.move_shard(shard, second)
 
 
-async def _round(db: Client, plan: Experiment, data: Data, giver: str, taker: str) -> Figures:
-    async with _writing(db, data) as writes:
+async def _round(
+    db: Client, plan: Experiment, data: Data, giver: str, taker: str, move: Callable[[], Awaitable[object]]
+) -> Figures:
+    async with writing(db, data, (_MOVING, *_GROUPS)) as writes:
         await asyncio.sleep(plan.timing.warmup_s)
         warm_ns = monotonic_ns()
         await asyncio.sleep(plan.timing.seconds)
         ordered_ns = monotonic_ns()
-        await db.move_shard(_SHARD, taker)
+        await move()
         await asyncio.sleep(_AFTER_S)
     windows = (ordered_ns, monotonic_ns()), (warm_ns, ordered_ns)
 
     def latencies_ms(percentile: float, *keyspaces: str) -> tuple[float, float | None]:
         selected = [write for keyspace in keyspaces for write in writes[keyspace]]
-        meanwhile, before = (_latency_ms(selected, window, percentile) for window in windows)
+        meanwhile, before = (latency_ms(selected, window, percentile) for window in windows)
         return meanwhile, before or None
 
     return {
@@ -91,14 +110,14 @@ async def _round(db: Client, plan: Experiment, data: Data, giver: str, taker: st
         "longest other write of the giver, ms": latencies_ms(100, giver),
         "longest write of the taker, ms": latencies_ms(100, taker),
         "p99 of other writes, ms": latencies_ms(99, giver, taker),
-        **await _phases(db),
+        "keys/s": (plan.keys / ((windows[0][1] - ordered_ns) / 1e9 - _AFTER_S), None),
     }
 
 
 @asynccontextmanager
-async def _writing(db: Client, data: Data) -> AsyncIterator[dict[str, list[Window]]]:
+async def writing(db: Client, data: Data, keyspaces: Sequence[str]) -> AsyncIterator[dict[str, list[Window]]]:
     """Write steadily while the block runs. Yield the start and end times of the writes by keyspace."""
-    writes: dict[str, list[Window]] = {keyspace: [] for keyspace in (_MOVING, *_GROUPS)}
+    writes: dict[str, list[Window]] = {keyspace: [] for keyspace in keyspaces}
     keys, stop = cycle(data.picked), asyncio.Event()
 
     async def write(keyspace: str) -> None:
@@ -116,7 +135,7 @@ async def _writing(db: Client, data: Data) -> AsyncIterator[dict[str, list[Windo
         await writers
 
 
-def _latency_ms(writes: list[Window], window: Window, percentile: float) -> float:
+def latency_ms(writes: list[Window], window: Window, percentile: float) -> float:
     """Return a latency percentile of the writes that finished in the window, or 0 if there are none."""
     took_ns = sorted(end - begin for begin, end in writes if window[0] <= end <= window[1])
     return Result(_WRITERS, len(took_ns), 0, took_ns or [0]).latency_ms(percentile)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -88,6 +89,13 @@ async def private_cluster(
     ):
         await db.admin("config", {"split_mb": 0})
         yield cluster, db
+
+
+async def load_varied(db: Client, keyspace: str, keys: Sequence[bytes], value_bytes: int) -> None:
+    """Write random hexadecimal values, which compress to half their size."""
+    await in_chunks(
+        keys, lambda chunk: db.put_many([(k, os.urandom(value_bytes // 2).hex()) for k in chunk], keyspace=keyspace)
+    )
 
 
 async def load_into(db: Client, keyspace: str, keys: Sequence[bytes], value: bytes) -> None:

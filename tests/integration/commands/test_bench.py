@@ -182,6 +182,21 @@ async def test_a_move(tmp_path: Path):
     assert figures["bytes copied between nodes"]["max"] == 0
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("nats_binary")
+async def test_the_copy_of_a_replica(tmp_path: Path):
+    figures = {row["name"]: row["meanwhile"] for row in await experiment(tmp_path, "copy")}
+    assert figures["keys/s"]["min"] > 0
+
+
+@pytest.mark.slow
+@needs_proc
+@pytest.mark.usefixtures("nats_binary")
+async def test_cost_against_size(tmp_path: Path):
+    rows = {row["figure"]: row["ratio"] for row in await experiment(tmp_path, "size --small-keys=10")}
+    assert rows["first scan after kill -9, s"]["min"] > 0
+
+
 # ---- with the load generator ----
 
 

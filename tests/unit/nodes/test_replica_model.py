@@ -560,6 +560,30 @@ def test_a_replica_that_lags_stores_imports_and_writes_in_the_order_of_the_log(f
     machine.the_counters_are_right()
 
 
+def test_a_lookup_that_waited_before_an_import_does_not_hide_its_key() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.write([(b"a", b"1")])
+    machine.flush_overtakes()
+    machine.restart()
+    for key in (b"a", b"b"):  # the lookup of b waits for that of a
+        machine.send_gets([key])
+    machine.wait_for_the_disk = lambda: None  # type: ignore[method-assign]
+    machine.import_rows({b"b": b"2"})
+    del machine.wait_for_the_disk
+    machine.wait_for_the_disk()
+    machine.scan_to_the_end(limit=9, reverse=False)
+
+
+def test_imported_keys_count_towards_the_memory_of_the_index_at_once() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    for name in (b"a", b"b"):
+        before = machine.replica.store.table.index_bytes
+        machine.import_rows({name * 4000: b""})
+        assert machine.replica.store.table.index_bytes > before + 4000
+        machine.wait_for_the_disk()
+        assert machine.replica.store.table.index_bytes < before + 5000
+
+
 def test_runs_read_before_a_flush_are_not_used_after_it() -> None:
     machine = rig(flush_bytes=1 << 20)
     machine.hold_back(b"a", b"1")
