@@ -310,6 +310,8 @@ class Replica:
         if query.erase is not None:  # delete_prefix covers whatever the group has of the range
             wanted &= store.ranges.committed
         if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
+            if wanted & store.ranges.imported and not store.flusher.is_awaited:
+                store.flusher.barrier(lambda: None)  # a restore has sent its last chunk
             return request.respond(outside(self.id))
         if query.export:
             return self._scans.export(query, on_page)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
     """`Membership.replace`."""
 
-UNWRITTEN_CHUNKS_MAX = 4
+UNWRITTEN_CHUNKS_MAX = 8
 
 
 @dataclass(slots=True)
@@ -59,6 +59,7 @@ class _Transfer:
     """Writes, and what follows them, in order. The first one is in progress."""
     request_number: int = 0
     """Number of the request in flight. Replies to earlier requests are ignored."""
+    requested_ns: int = 0
 
 
 class Snapshots(TimedComponent):
@@ -94,7 +95,7 @@ class Snapshots(TimedComponent):
         transfer = self._transfers[group]
         if not self._may_continue(transfer):
             return self.abort(group)
-        transfer.request_number += 1
+        transfer.request_number, transfer.requested_ns = transfer.request_number + 1, self._node.now_ns
         request = transfer.replica.log.message(
             "snapshot",
             incarnation=transfer.source.incarnation,
@@ -234,9 +235,9 @@ class Snapshots(TimedComponent):
             self.abort(transfer.replica.id)  # unreadable despite its checksum; the next catch-up starts over
 
     def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
-        """Delay the next request, to leave capacity for clients."""
+        """Request the next chunk at the rate limit, to leave capacity for clients."""
         pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
-        self.timers.start(transfer.replica.id, self._node.now_ns + pause_ns)
+        self.timers.start(transfer.replica.id, max(transfer.requested_ns + pause_ns, self._node.now_ns))
 
     def _on_part_written(self, mark: Mark, transfer: _Transfer) -> None:
         self._node.parts[transfer.part] = mark

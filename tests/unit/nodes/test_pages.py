@@ -39,3 +39,11 @@ def test_a_reverse_scan_over_a_lost_range_is_refused() -> None:
 
     assert isinstance(scan(None), WrongShard)
     assert [item["key"] for item in scan(b"m")["items"]] == [b"a"]
+
+
+def test_a_late_page_is_ignored_if_a_retry_has_covered_other_keys() -> None:
+    """Otherwise the page of the first attempt would get the cursor of the second."""
+    page = Page(ScanRequest("default", None))
+    for end, has_changed in ((b"m", False), (b"m", False), (None, True), (None, True)):
+        assert page.route(a_map(a_shard(end=end)))
+        assert page.has_changed == has_changed
