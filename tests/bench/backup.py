@@ -15,11 +15,14 @@ from tests.bench.move import latency_ms, writing
 from tests.bench.rounds import Spread, load_varied, private_cluster
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from bus_kv.client.client import Client
     from bus_kv.tools.bench.workloads import Rows, Setup
     from tests.bench.rounds import Experiment
 
 CUT_INTERVAL_S = 0.1
+CHANGES_MAX = 300_000
 
 
 async def measure_backup(plan: Experiment, setup: Setup) -> Rows:
@@ -62,26 +65,39 @@ async def _copy(db: Client, plan: Experiment, setup: Setup, keyspaces: list[str]
     from bus_kv.tools.backup.restore import restore
     from bus_kv.tools.backup.take import Backup
 
-    data, spans = plan.data(), dict[str, tuple[int, int, int]]()
-    with TemporaryDirectory(dir=setup.folder) as path:
-        folder = Folder(path)
+    async def back_up(folder: Folder) -> int:
+        backup = Backup(db, folder, setup.note)
+        await backup.plan(keyspaces)
+        return sum(file.rows for file in (await backup.take(lambda _rows: None)).files)
+
+    async def restore_all(folder: Folder) -> int:
+        await restore(db, folder, folder.find(), copies, replace=False, advance=lambda *_: None)
+        return plan.keys
+
+    async def delete_copies() -> None:
+        for name in copies.values():
+            await db.delete_keyspace(name, force=True)
+
+    async def rate(work: Awaitable[int]) -> float:
+        began_ns = monotonic_ns()
+        return await work * 1e9 / (monotonic_ns() - began_ns)
+
+    async def p99_ms(work: Awaitable[object]) -> float:
         async with writing(db, data, ["default"]) as writes:
             began_ns = monotonic_ns()
-            await asyncio.sleep(plan.timing.seconds)
-            figures = {"p99 of other puts before, ms": latency_ms(writes["default"], (began_ns, monotonic_ns()), 99)}
-            for kind in ("full backup", "incremental backup"):
-                if spans:
-                    await load_varied(db, keyspaces[0], data.keys[:: len(keyspaces)], plan.value_bytes)
-                began_ns, backup = monotonic_ns(), Backup(db, folder, setup.note)
-                await backup.plan(keyspaces)
-                manifest = await backup.take(lambda _rows: None)
-                spans[kind] = began_ns, monotonic_ns(), sum(file.rows for file in manifest.files)
-            began_ns, names = monotonic_ns(), {name: f"{name}-copy" for name in keyspaces}
-            await restore(db, folder, manifest, names, replace=False, advance=lambda *_: None)
-            spans["restore"] = began_ns, monotonic_ns(), plan.keys
-    for kind, (began_ns, ended_ns, rows) in spans.items():
-        figures[f"{kind}, rows/s"] = rows * 1e9 / (ended_ns - began_ns)
-        figures[f"p99 of other puts during the {kind}, ms"] = latency_ms(writes["default"], (began_ns, ended_ns), 99)
-    for name in names.values():
-        await db.delete_keyspace(name, force=True)
+            await work
+        return latency_ms(writes["default"], (began_ns, monotonic_ns()), 99)
+
+    data, copies, figures = plan.data(), {name: f"{name}-copy" for name in keyspaces}, {}
+    with TemporaryDirectory(dir=setup.folder) as path:
+        full, chain = Folder(f"{path}/full"), Folder(f"{path}/chain")
+        figures["p99 of other puts before, ms"] = await p99_ms(asyncio.sleep(plan.timing.seconds))
+        figures["full backup, rows/s"] = await rate(back_up(full))
+        figures["p99 of other puts during a full backup, ms"] = await p99_ms(back_up(chain))
+        figures["restore, keys/s"] = await rate(restore_all(full))
+        await delete_copies()
+        figures["p99 of other puts during a restore, ms"] = await p99_ms(restore_all(full))
+        await delete_copies()
+        await load_varied(db, keyspaces[0], data.keys[:: len(keyspaces)][:CHANGES_MAX], plan.value_bytes)
+        figures["incremental backup, rows/s"] = await rate(back_up(chain))
     return figures
