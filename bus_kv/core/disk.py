@@ -488,6 +488,8 @@ class Load:
     mark: Mark | None = None
     ranges: Ranges = NO_TOKENS
     """In the first load: the tokens that the chunks may contain."""
+    later: Sequence[bytes] = ()
+    """The next chunks of the table. One transaction for several is much cheaper."""
 
 
 @dataclass(slots=True)

@@ -24,6 +24,7 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages import checked_ranges
 from bus_kv.protocol.ranges import is_part
 from nodes.context import TimedComponent
+from nodes.memory import Budget
 from nodes.replication.local_log import NOT_PRIMARY, refusal
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
     """`Membership.replace`."""
 
 UNWRITTEN_CHUNKS_MAX = 8
+MB_PER_CHUNK = 128
+"""Memory that DuckDB may need to write a chunk, whose rows can take 16 MB."""
 
 
 @dataclass(slots=True)
@@ -222,10 +225,21 @@ class Snapshots(TimedComponent):
     def _begin_step(self, transfer: _Transfer) -> None:
         if not transfer.steps or self._transfers.get(transfer.replica.id) is not transfer:
             return None
+        self._join_chunks(transfer.steps)
         if isinstance(step := transfer.steps[0], Load | Drop):
             return self._node.query_disk(step, partial(self._end_step, transfer))
         step(transfer)
         return self._end_step(transfer, [], None)
+
+    def _join_chunks(self, steps: deque[Any]) -> None:
+        """Let the first step write the chunks of the following ones too, as far as DuckDB's memory allows."""
+        count_max = Budget.of(self._node.knobs).duckdb_mb // MB_PER_CHUNK
+        while len(steps) > 1 and all(isinstance(step, Load) and step.chunk for step in (steps[0], steps[1])):
+            first, second = steps[0], steps[1]
+            if (first.group, first.table) != (second.group, second.table) or len(first.later) + 2 > count_max:
+                return
+            steps.popleft()
+            steps[0] = replace(first, later=[*first.later, second.chunk])
 
     def _end_step(self, transfer: _Transfer, _rows: list[Any], failure: str | None) -> None:
         transfer.steps.popleft()

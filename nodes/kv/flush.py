@@ -150,6 +150,11 @@ class Flusher:
         """Whether the backlog is so large that writes must be refused."""
         return self.bytes * self.replicas > self._unflushed_bytes_max
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether imports must be refused, so that they leave room for the writes of clients."""
+        return self.bytes * self.replicas > min(2 * self._due_bytes, self._unflushed_bytes_max // 2)
+
     def next_ns(self) -> int:
         """Return when the next flush is due by age or because of a barrier."""
         if self._since_ns is None or self._busy:

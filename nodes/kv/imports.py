@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta
 
-from bus_kv.errors import MalformedRequest
+from bus_kv.errors import MalformedRequest, Overloaded
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.entry import IMPORT, LogRecord
@@ -36,6 +36,8 @@ class Imports:
     def append(self, prefix: bytes, chunk: bytes) -> int:
         """Log the first rows of a chunk, as far as the group has their keys. Return their number. Raises BusKVError."""
         store = self._store
+        if store.flusher.is_behind:
+            raise Overloaded(f"the disk of group {store.group} lags behind; send it again")
         rows = checked_chunk(chunk, keyspace_in(prefix)[1], store.sizes)
         positions, own = rows["key"], store.ranges.committed & store.ranges.end
         at = bisect_right(own, prefix + positions[0].as_py())

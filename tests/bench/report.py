@@ -136,7 +136,7 @@ def _generator_percent(load: Load) -> float:
 
 _PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH_MAX, _LINE_HEIGHT = 400, 110, 210, 26
 # The picture has its own background, because a page may be dark while the system is light.
-_STYLE = """
+STYLE = """
 svg { --paper: #ffffff; --ink: #1f2328; --ours: #0969da; --peer: #afb8c1; font: 13px system-ui, sans-serif }
 @media (prefers-color-scheme: dark) { svg { --paper: #1e2129; --ink: #e6edf3; --ours: #4493f8; --peer: #59636e } }
 text { fill: var(--ink) } path { stroke: var(--ink) }
@@ -151,7 +151,7 @@ def plot(run: Run) -> str:
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">',
         f"<title>The speed of {', '.join(run['versions'])}</title>",
-        f"<style>{_STYLE}</style>",
+        f"<style>{STYLE}</style>",
         '<rect class="paper" width="100%" height="100%" rx="6"/>',
     ]
     for i, (title, spreads) in enumerate(_headlines(run).items()):

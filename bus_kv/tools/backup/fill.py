@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
 
 IN_FLIGHT_MAX = 4
+CHUNK_ROWS_MAX = 16_000
+"""Uncommitted rows count towards `tail_operations_max`, which must leave room for other clients."""
 PATIENCE_S = 60.0
 """How long a request is repeated while a group fails over, or waits for its disk or its index."""
 
@@ -61,7 +63,7 @@ async def _send(db: Client, keyspace: str, rows: Any) -> None:
         room = (ends[done - 1].as_py() if done else 0) + rows_bytes_max(db.sizes.shared)
         end = max(bisect_right(ends, room, key=lambda end: end.as_py()), done + 1)
         # A group takes only the keys of one of its ranges. With many ranges, a full chunk would mostly be wasted.
-        chunk = rows[done : min(end, done + 2 * count)]
+        chunk = rows[done : min(end, done + 2 * count, done + CHUNK_ROWS_MAX)]
         fields = {"keyspace": keyspace, "start": chunk["key"][0].as_py(), "rows": encode_chunk(chunk)}
         count = (await patiently(db.call, "import", fields))["imported"]
         done += count

@@ -215,7 +215,7 @@ def encode_rows(rows: Any, compression: str | None = None) -> Any:
 
 
 def decode_chunk(db: DuckDBPyConnection, load: Load, scope: Scope) -> Any:
-    """Return the rows of a chunk.
+    """Return the rows of a load's chunks.
 
     Raises duckdb.Error. An invalid chunk raises ValueError or an error of pyarrow.
     """
@@ -223,7 +223,7 @@ def decode_chunk(db: DuckDBPyConnection, load: Load, scope: Scope) -> Any:
     if source is None:
         raise ValueError(f"this snapshot has no table {load.table!r}")
     try:
-        rows = pa.ipc.open_stream(load.chunk).read_all()
+        rows = pa.concat_tables([pa.ipc.open_stream(chunk).read_all() for chunk in (load.chunk, *load.later)])
     except OSError as error:  # a truncated chunk, which must not count as a disk failure
         raise ValueError(str(error)) from None
     if rows.column_names != db.sql(f"SELECT {_SENT} FROM {source}").columns:

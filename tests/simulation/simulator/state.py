@@ -263,7 +263,8 @@ class Group:
         if load.mark is not None:
             self.mark = load.mark
         elif load.table == "rows":
-            self._add_rows(pickle.loads(load.chunk))
+            for chunk in (load.chunk, *load.later):
+                self._add_rows(pickle.loads(chunk))
             if not self._loading.has_all([*self.rows]):
                 raise Violation(f"a snapshot of {load.group} has keys outside its ranges")
         elif load.table == "rest":
