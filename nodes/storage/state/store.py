@@ -558,6 +558,8 @@ class StateStore:
             raise
         if tables != self._file.tables:
             self._checkpoint()  # a new table must not depend on WAL replay
+        if self._file.is_converted:
+            log.info("the state has format 2")
         return not self._file.is_converted
 
     def _retain(self) -> bool:

@@ -133,3 +133,9 @@ async def test_a_node_serves_the_golden_data_directory(format: int, nats_url: st
         await cluster.wait_healthy()
         assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "4"
         assert "min_copies 1" in (await cluster.bus.ok("health"))["warnings"][0]
+        before = await contents(cluster)
+        if format == 1:
+            await cluster.until_logged("n1", "the state has format 2")
+        cluster.restart("n1")
+        await cluster.wait_healthy()
+        assert await contents(cluster) == before

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Publish, Received, Responded, SendRequest, Stored, StoreGet
+from bus_kv.core.machine import MaintenanceFailed, Publish, Received, Responded, SendRequest, Stored, StoreGet
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.messages import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
@@ -81,6 +81,18 @@ def test_a_shard_without_a_working_primary_is_not_served(change: Callable[[Heart
     health = examined({**beats(), "n1": change(beats()["n1"])})
     assert says in health["reasons"][0]
     assert not health["serving"]
+
+
+def test_maintenance_that_keeps_failing_is_reported_until_it_works() -> None:
+    node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects(), 1 << 20, b"secret"), Knobs())
+    node.start(0)
+    failure = "the checkpoint fails: no space"
+    for reason, reasons in ((failure, [f"node n2 cannot maintain its state: {failure}"]), ("", [])):
+        node.step(MaintenanceFailed(reason), SECOND_NS)
+        node.take_ready(SECOND_NS)
+        reply = node.express(Received("node", "", HEARTBEAT_REQUEST, "_INBOX.x"))
+        assert reply is not None
+        assert examined({**beats(), "n2": decode_heartbeat(reply.body)})["reasons"] == reasons
 
 
 def test_a_second_failure_is_reported_as_an_outage() -> None:
