@@ -343,7 +343,7 @@ class Replica:
         if refusal := self._overload():
             return request.respond(refusal)
         try:
-            count = self.store.imports.append(query.prefix, query.rows)
+            count = self.store.append_import(query.prefix, query.rows)
         except BusKVError as error:
             return request.respond(error)
         return self.log.reply_when_durable("quorum", request.deadline_ns, request.respond, {"imported": count})

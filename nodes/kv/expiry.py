@@ -1,4 +1,4 @@
-"""The rule for expired records, and the primary's background task that logs an EXPIRE for each (R5).
+"""The primary's background task that logs an EXPIRE for each expired record (R5).
 
 A record is absent as soon as log time reaches its `expires_at`. The EXPIRE removes it from disk and shows in history
 and SQL. Its entry also advances log time, so the first EXPIRE hides all records that are due.
@@ -10,22 +10,10 @@ from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import NEVER_MS
 from bus_kv.core.timers import NEVER_NS
+from nodes.kv.table import is_expired
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.core.disk import Ended
     from nodes.kv.store import Store
-    from nodes.kv.table import Known
-
-
-def is_expired(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended]) -> bool:
-    """Return whether a record has expired at this log time, or had expired before log time was set back."""
-    _, epoch, _, expires_at = record
-    return expires_at is not None and (
-        expires_at <= time_ms
-        or any([epoch < p.epoch and expires_at <= p.time_ms and p.ranges.has(key) for p in set_back])
-    )
 
 
 class Expiry:

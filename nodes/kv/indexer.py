@@ -15,15 +15,28 @@ from bus_kv.knobs import MILLISECOND_NS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.knobs import Knobs
     from bus_kv.protocol.ranges import Ranges
-    from nodes.kv.store import Store
+    from nodes.kv.flush import Flusher
+    from nodes.kv.ownership import Ownership
+    from nodes.kv.table import QueryDisk, Table
 
 RETRY_NS = 100 * MILLISECOND_NS
 
 
 class Indexer:
-    def __init__(self, store: Store, clock: Callable[[], int]) -> None:
-        self._store, self._clock = store, clock
+    def __init__(
+        self,
+        group: str,
+        table: Table,
+        ranges: Ownership,
+        flusher: Flusher,
+        knobs: Knobs,
+        query_disk: QueryDisk,
+        clock: Callable[[], int],
+    ) -> None:
+        self._group, self._table, self._ranges, self._flusher = group, table, ranges, flusher
+        self._page_keys, self._query_disk, self._clock = knobs.index_page_keys, query_disk, clock
         self.retry_ns = NEVER_NS
         """When to go on after a failed read."""
         self._is_reading = False
@@ -31,27 +44,26 @@ class Indexer:
 
     def when_indexed(self, ranges: Ranges, deadline_ns: int, on_indexed: Callable[[], None]) -> None:
         """Call `on_indexed` once the index has all keys of these ranges, unless the deadline passes first."""
-        if not self._store.table.unindexed & ranges:
+        if not self._table.unindexed & ranges:
             return on_indexed()
         return self.waiting.append((ranges, deadline_ns, on_indexed))
 
     def read_on(self, walk: int = 0) -> None:
         """Read the next page of keys, unless a read is in flight. `walk` continues the last one."""
-        store = self._store
         if self._is_reading or self._clock() < self.retry_ns < NEVER_NS:
             return
         self.retry_ns = NEVER_NS
         # The disk has all keys only after the flush of a gain, an import, or the log that fills a snapshot's holes.
-        ranges, mark = store.table.unindexed - store.ranges.stale - store.ranges.imported, store.flusher.mark
+        ranges, mark = self._table.unindexed - self._ranges.stale - self._ranges.imported, self._flusher.mark
         if ranges and mark.last >= mark.whole_seq:
             self._is_reading = True
-            query = KeysIn(0, store.group, ranges, store.knobs.index_page_keys, walk)
-            store.query_disk(query, partial(self._on_page, ranges, store.table.range_changes))
-        elif ranges and store.applied >= mark.whole_seq and not store.flusher.is_awaited:
-            store.flusher.barrier(lambda: None)
+            query = KeysIn(0, self._group, ranges, self._page_keys, walk)
+            self._query_disk(query, partial(self._on_page, ranges, self._table.range_changes))
+        elif ranges and self._flusher.end.last >= mark.whole_seq and not self._flusher.is_awaited:
+            self._flusher.barrier(lambda: None)
 
     def _on_page(self, ranges: Ranges, range_changes: int, rows: list[Any], failure: str | None) -> None:
-        self._is_reading, table, walk = False, self._store.table, 0
+        self._is_reading, table, walk = False, self._table, 0
         if failure is not None:
             self.retry_ns = self._clock() + RETRY_NS
         elif range_changes == table.range_changes:

@@ -30,11 +30,10 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
 from bus_kv.protocol.messages import checked_change, checked_group
-from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS
+from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, token_range
 from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
-from nodes.kv.expiry import is_expired
 from nodes.kv.flush import Committed, Flusher
-from nodes.kv.imports import Imports, read_import
+from nodes.kv.imports import Imports, import_record, read_import
 from nodes.kv.indexer import Indexer
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
@@ -48,8 +47,16 @@ from nodes.kv.ownership import (
 )
 from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
-from nodes.kv.table import UNKNOWN, Table, expires_at_of
-from nodes.kv.write import Evaluation, Evaluator, data_bytes_added, evaluate_plain_puts, logged_writes, rewritten
+from nodes.kv.table import UNKNOWN, Table, expires_at_of, is_expired
+from nodes.kv.write import (
+    Evaluation,
+    Evaluator,
+    data_bytes_added,
+    evaluate_plain_puts,
+    logged_writes,
+    no_memory,
+    rewritten,
+)
 from nodes.memory import Budget
 
 if TYPE_CHECKING:
@@ -157,12 +164,13 @@ class Store:
         self.locks = Locks(mark.held)
         self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
         self.loader = Loader(group, self.table, query_disk)
-        self.indexer, self.imports = Indexer(self, clock), Imports(self)
+        self.indexer = Indexer(group, self.table, self.ranges, self.flusher, knobs, query_disk, clock)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
         self._trimmed_at = (0, 0)
         """The applied and the flushed seq when the dedup window was last brought within its limits."""
         self.key_sample = KeySample()
         self.recent = Recent(knobs.watch_buffer_bytes)
+        self._imports = Imports(self.table, self.ranges, self.recent)
         self._origins = mark.origins
         self.operations = self.cache_misses = 0
         """Counters since the store was created."""
@@ -336,6 +344,20 @@ class Store:
         else:
             turn.writes = evaluation.writes
 
+    def append_import(self, prefix: bytes, chunk: bytes) -> int:
+        """Log the first rows of a chunk, as far as the group has their keys. Return their number. Raises BusKVError."""
+        if self.flusher.is_behind:
+            raise Overloaded(f"the disk of group {self.group} lags behind; send it again")
+        if self.is_full:
+            raise no_memory()
+        own = self.ranges.committed & self.ranges.end
+        record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[1] + 1)
+        if record is None:
+            raise outside(self.group)
+        self.log.append(record, len(record.body))
+        self.ranges.append_import(Ranges(token_range(prefix)))
+        return record.seqs
+
     def _remember(self, logged: LoggedBatch) -> None:
         """Add a batch to the dedup window and to the locks at the end of the log."""
         assert logged.first > self._remembered, "R6: each batch is remembered once, in log order"
@@ -381,7 +403,7 @@ class Store:
             first += record.seqs
             committed.size += len(record.body)
             if record.kind == IMPORT:
-                self.imports.apply(record.decoded, committed)
+                self._imports.apply(record.decoded, committed)
                 self._fail_unserved()
         self._apply_batches(committed.batches, entry)
         while self._uncommitted and self._uncommitted[0].last <= entry.last:
@@ -430,8 +452,8 @@ class Store:
                 self._last_delete = entry.epoch, entry.last
             keys += logged.outcomes.count(b.CREATED) - deleted
             data_bytes += logged.data_bytes
-        if self.imports.run:
-            self.imports.note_writes(writes)
+        if self._imports.run:
+            self._imports.note_writes(writes)
         self.table.apply(writes, batches, keys, data_bytes)
 
     def rollback(self, reason: str) -> None:
@@ -631,7 +653,7 @@ class Store:
     def _apply_change(self, committed: Committed, change: RangesChange, entry: LogEntry) -> None:
         if change.hand_over.number:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
-        committed.lost, self.imports.run = self.ranges.commit(change, entry.last), NO_TOKENS
+        committed.lost, self._imports.run = self.ranges.commit(change, entry.last), NO_TOKENS
         part = self._parts[change.hand_over.part] if committed.takes else None
         self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
         # Gained keys have their earlier changes only on disk, and watches must notice a loss.

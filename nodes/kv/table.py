@@ -23,7 +23,7 @@ from nodes.kv.index import KEY_BYTES, Index
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from bus_kv.core.disk import Mark, Query
+    from bus_kv.core.disk import Ended, Mark, Query
     from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.index import Head
 
@@ -308,6 +308,15 @@ class Table:
         flushed, self.frozen = self.frozen, {}
         self.flushes += 1
         return flushed
+
+
+def is_expired(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended]) -> bool:
+    """Return whether a record has expired at this log time, or had expired before log time was set back."""
+    _, epoch, _, expires_at = record
+    return expires_at is not None and (
+        expires_at <= time_ms
+        or any([epoch < p.epoch and expires_at <= p.time_ms and p.ranges.has(key) for p in set_back])
+    )
 
 
 def _memory_of(records: Writes) -> int:

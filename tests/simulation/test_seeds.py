@@ -19,10 +19,9 @@ from bus_kv.protocol import batch as b
 from nodes.groups.failover import Takeover
 from nodes.kv import expiry, store
 from nodes.kv.dedup import DedupWindow, FirstResult, Runs
-from nodes.kv.expiry import is_expired
 from nodes.kv.flush import Flusher
 from nodes.kv.store import Store
-from nodes.kv.table import Table
+from nodes.kv.table import Table, is_expired
 from nodes.kv.write import Evaluator
 from nodes.node import NodeMachine
 from nodes.replica import Replicas

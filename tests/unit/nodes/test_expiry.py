@@ -13,8 +13,9 @@ from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
-from nodes.kv.expiry import Expiry, is_expired
+from nodes.kv.expiry import Expiry
 from nodes.kv.scan import Scans
+from nodes.kv.table import is_expired
 from tests.support.store import Alone
 
 KEYS = [b"%03d" % i for i in range(200)]

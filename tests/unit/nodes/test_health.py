@@ -86,6 +86,7 @@ def test_a_shard_without_a_working_primary_is_not_served(change: Callable[[Heart
 def test_maintenance_that_keeps_failing_is_reported_until_it_works() -> None:
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects(), 1 << 20, b"secret"), Knobs())
     node.start(0)
+    node.on_deadline(SECOND_NS)
     failure = "the checkpoint fails: no space"
     for reason, reasons in ((failure, [f"node n2 cannot maintain its state: {failure}"]), ("", [])):
         node.step(MaintenanceFailed(reason), SECOND_NS)

@@ -233,7 +233,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         if store.ranges.served:
             self.wait_for_the_disk()
         first, self.losses = store.log.last[1] + 1, self.losses + 1
-        assert store.imports.append(PREFIX, chunk_of({key: rows[key] for key in keys})) == len(rows)
+        assert store.append_import(PREFIX, chunk_of({key: rows[key] for key in keys})) == len(rows)
         for seq, key in enumerate(keys, first):
             if key not in self.model:
                 self.model[key], self.versions[key] = rows[key], (store.log.epoch, seq)
