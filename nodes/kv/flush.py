@@ -153,7 +153,7 @@ class Flusher:
     @property
     def is_behind(self) -> bool:
         """Whether imports must be refused, so that they leave room for the writes of clients."""
-        return self.bytes * self.replicas > min(2 * self._due_bytes, self._unflushed_bytes_max // 2)
+        return self.bytes * self.replicas > self._unflushed_bytes_max // 2
 
     def next_ns(self) -> int:
         """Return when the next flush is due by age or because of a barrier."""

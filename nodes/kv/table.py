@@ -162,7 +162,7 @@ class Table:
             is_whole = record is not None and type(record[0]) is bytes
             if known is UNKNOWN:
                 heads[key] = record
-            elif is_whole and known and record and type(known[0]) is Unread and known[1:3] == record[1:3]:
+            elif is_whole and known and record and known[1:3] == record[1:3]:
                 whole[key] = record
         self._write_index(heads)
         self._keep(whole)

@@ -67,12 +67,12 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
 async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
     """Move one replica of a group to a spare node, as after the loss of a member. Raises ClusterError."""
     data, (giver, taker) = plan.data(), _GROUPS
-    async with private_cluster(setup.folder, setup.nodes + 1) as (_, db):
+    async with private_cluster(setup.folder, max(setup.nodes, 3) + 1) as (cluster, db):
         await _lay_out(db, is_far=False)
         setup.note(f"loading {plan.keys:,} keys")
         await load_varied(db, _MOVING, data.keys, plan.value_bytes)
         members = (await admin.with_group(db, _SHARD))["members"]
-        (spare,) = {f"n{i + 1}" for i in range(setup.nodes + 1)} - {*members}
+        spare = min({*cluster.node_ids} - {*members})
         setup.note(f"copying a replica to {spare}")
         figures = await _round(db, plan, data, giver, taker, partial(admin.move, db, _SHARD, members[-1], spare))
     return [_row(name, [figure]) for name, figure in figures.items()]
