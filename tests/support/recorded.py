@@ -215,13 +215,12 @@ class Recorder:
         keys = sorted(self.expiring)
 
         async def are_gone() -> bool:
-            ops = [{"op": "get", "key": key} for key in keys]
-            results = (await self._cluster.until_ok("batch", ops=ops))["results"]
-            if any(result["found"] for result in results):
-                return False
-            # The expiration is logged shortly after the key disappears.
             counted = "SELECT count(*) FROM oplog WHERE op = 'expire' AND outcome = 'deleted'"
             ((count,),) = await sql(self._cluster, counted, await self._cluster.primary())
-            return bool(count >= len(keys))
+            if count < len(keys):
+                return False  # a get of an overdue key could log an empty entry, which is a gap in the oplog
+            ops = [{"op": "get", "key": key} for key in keys]
+            results = (await self._cluster.until_ok("batch", ops=ops))["results"]
+            return not any(result["found"] for result in results)
 
         await until(are_gone)
