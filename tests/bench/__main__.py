@@ -103,7 +103,7 @@ async def experiment(
     - watchers (Linux): puts with and without --watchers watchers.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.
     - move-far: like move, once, to other nodes.
-    - copy: write latency before and while one replica with all keys is copied to a spare node.
+    - copy (Linux): a replica with all keys is copied to a spare node, alone and then beside writers.
     - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
     - backup: a backup and a restore of all keys, and write latency before them, meanwhile, and during cuts.
     - size (Linux): a node with --keys keys against one with --small-keys. It shows the CPU time per call, disk, memory,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.client import admin
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.tools.bench.measure import Result
-from tests.bench.rounds import Spread, load_varied, private_cluster
+from tests.bench.rounds import Spread, load_varied, private_cluster, until_idle
 from tests.chaos.map_events import MapEvents
 
 if TYPE_CHECKING:
@@ -65,17 +65,23 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
 
 
 async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
-    """Move one replica of a group to a spare node, as after the loss of a member. Raises ClusterError."""
+    """Copy a replica of a group to a spare node, first alone and then beside writers. Raises ClusterError."""
     data, (giver, taker) = plan.data(), _GROUPS
-    async with private_cluster(setup.folder, max(setup.nodes, 3) + 1) as (cluster, db):
+    async with private_cluster(setup.folder, max(setup.nodes, 3) + 2) as (cluster, db):
         await _lay_out(db, is_far=False)
         setup.note(f"loading {plan.keys:,} keys")
         await load_varied(db, _MOVING, data.keys, plan.value_bytes)
         members = (await admin.with_group(db, _SHARD))["members"]
-        spare = min({*cluster.node_ids} - {*members})
-        setup.note(f"copying a replica to {spare}")
-        figures = await _round(db, plan, data, giver, taker, partial(admin.move, db, _SHARD, members[-1], spare))
-    return [_row(name, [figure]) for name, figure in figures.items()]
+        first, second, *_ = sorted({*cluster.node_ids} - {*members})
+        await until_idle(cluster)
+        setup.note(f"copying a replica to {first}")
+        began_ns = monotonic_ns()
+        await admin.move(db, _SHARD, members[-1], first)
+        alone = plan.keys / ((monotonic_ns() - began_ns) / 1e9)
+        await until_idle(cluster)
+        setup.note(f"copying a replica to {second}, beside writers")
+        figures = await _round(db, plan, data, giver, taker, partial(admin.move, db, _SHARD, first, second))
+    return [_row(name, [figure]) for name, figure in (figures | {"keys/s without writers": (alone, None)}).items()]
 
 
 async def _lay_out(db: Client, is_far: bool) -> None:

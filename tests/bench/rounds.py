@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
+from bus_kv.tools.bench.cpu import cpu_s
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Plan, in_chunks
 
 if TYPE_CHECKING:
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     """A function that measures one round, given its number from 0."""
 
 RATE, P50 = "keys/s", "p50 ms"
+_IDLE_CORES = 0.03
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,15 @@ async def private_cluster(
     ):
         await db.admin("config", {"split_mb": 0})
         yield cluster, db
+
+
+async def until_idle(cluster: LocalCluster) -> None:
+    """Wait until the nodes have finished their flushes, checkpoints and maintenance. Linux only."""
+    pids = [pid for id, pid in cluster.pids.items() if id in cluster.node_ids]
+    before_s = -1.0
+    while (now_s := sum(map(cpu_s, pids)) / len(pids)) - before_s > _IDLE_CORES:
+        before_s = now_s
+        await asyncio.sleep(1.0)
 
 
 async def load_varied(db: Client, keyspace: str, keys: Sequence[bytes], value_bytes: int) -> None:

@@ -15,7 +15,7 @@ from bus_kv.errors import BusKVError
 from bus_kv.tools.bench.cpu import cpu_s, peak_bytes
 from bus_kv.tools.bench.measure import Timing, run_callers
 from bus_kv.tools.bench.workloads import MANY
-from tests.bench.rounds import Spread, private_cluster
+from tests.bench.rounds import Spread, private_cluster, until_idle
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -32,7 +32,6 @@ ITEMS = 10
 _STRIDE = 2_654_435_761
 """A prime, whose multiples visit all keys in no order."""
 _WORDS = [f"{a}{b}" for a in ("red", "old", "fine", "dry", "tall", "new") for b in ("wood", "stone", "paper", "glass")]
-_IDLE_CORES = 0.03
 
 
 @dataclass(slots=True)
@@ -63,10 +62,7 @@ class _Node:
     async def settle(self) -> None:
         """Wait for the flush and the checkpoint of earlier writes, which belong to their cost."""
         await _until_done(partial(self.db.sql, "SELECT 1 FROM kv LIMIT 1"))
-        before_s = -1.0
-        while self.cpu_s - before_s > _IDLE_CORES:
-            before_s = self.cpu_s
-            await asyncio.sleep(1.0)
+        await until_idle(self.cluster)
 
     async def scan(self) -> None:
         entries = [entry async for entry in self.db.scan(prefix=b"user/%d/" % random.randrange(self.keys // ITEMS))]

@@ -146,10 +146,8 @@ class ChunkReader:
             seq = _ORDER[name][1]
             sizes = f"SELECT epoch, max({seq}) AS seq, sum({_ROW_BYTES[name]}) AS bytes FROM {rows_of(scope, name)}"
             runs = f"({sizes} WHERE {up_to(copy.last, seq)} AND {copy.only} GROUP BY epoch, {seq} // {SECTION_SEQS})"
-        elif self._db.execute(f"SELECT 1 FROM state.{name} LIMIT 1").fetchall():
-            runs = f"(FROM {lots_of(scope)} WHERE {up_to(copy.last)})"
-        else:
-            return []
+        else:  # a small group may share its space with a large one, whose lots must not become empty sections
+            runs = f"(FROM state.lots WHERE {up_to(copy.last)} AND lot IN (SELECT lot FROM {rows_of(scope, name)}))"
         before = f"(sum(bytes) OVER (ORDER BY epoch, seq) - bytes) // {SECTION_BYTES}"
         statement = f"SELECT max((epoch, seq)) FROM (SELECT *, {before} AS section FROM {runs}) GROUP BY section"
         ends = sorted({end for (end,) in self._db.execute(statement).fetchall()})[:-1]

@@ -4,15 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.errors import WrongShard
+import pytest
+
+from bus_kv.core.machine import Responded, Stored
+from bus_kv.errors import Overloaded, WrongShard
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages import RangesChange
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, token_range
-from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.requests import ImportRequest, ScanRequest
+from bus_kv.protocol.shard_map import to_document
 from nodes.gateway.pages import Page
 from nodes.groups.requests import add_prefixes, strip_prefixes
 from nodes.kv.request import Request
-from tests.support.maps import PREFIX, a_map, a_shard
+from nodes.kv.scan import EXPORTS_MAX, Scans
+from tests.support.gateway import GROUP, MEMBERS, Gateway
+from tests.support.maps import PREFIX, a_group, a_map, a_shard
 from tests.support.state import puts, tokens
+from tests.support.store import Alone
 from tests.support.trio import LATE_NS, Trio, calling
 
 
@@ -41,9 +50,38 @@ def test_a_reverse_scan_over_a_lost_range_is_refused() -> None:
     assert [item["key"] for item in scan(b"m")["items"]] == [b"a"]
 
 
-def test_a_late_page_is_ignored_if_a_retry_has_covered_other_keys() -> None:
-    """Otherwise the page of the first attempt would get the cursor of the second."""
-    page = Page(ScanRequest("default", None))
-    for end, has_changed in ((b"m", False), (b"m", False), (None, True), (None, True)):
-        assert page.route(a_map(a_shard(end=end)))
-        assert page.has_changed == has_changed
+@pytest.mark.parametrize("end", [b"m", None], ids=["same keys", "more keys"])
+def test_a_late_page_counts_only_if_the_retry_covers_the_same_keys(end: bytes | None) -> None:
+    """Otherwise the page of the first attempt would get the cursor of the second, and the scan would skip keys."""
+    gateway = Gateway()
+    node, rest = gateway.node, a_shard("s2", b"m", group="g2")
+    node.step(Stored(0, 1, to_document(a_map(GROUP, a_shard(end=b"m"), rest, version=2))), gateway.now_ns)
+    node.gateway.start(ScanRequest("default", None), gateway.now_ns, gateway.answers.append)
+    assert gateway.later(0) == 1
+    shards = (a_shard(end=end), rest) if end else (a_shard(),)
+    after_failover = a_map(a_group(epoch=3, members=MEMBERS, primary="n2"), *shards, version=3)
+    node.step(Stored(0, 2, to_document(after_failover)), gateway.now_ns)
+    while len(gateway.asked) < 2:
+        assert not gateway.answers
+        gateway.later(SECOND_NS // 10)
+    node.step(Responded(gateway.asked[0], encode_cbor({"items": [], "next": None})), gateway.now_ns)
+    assert [bool(page["cursor"]) for page in gateway.answers] == ([True] if end else [])
+
+
+def test_imports_share_a_message_only_if_they_fit() -> None:
+    gateway = Gateway()
+    for size in (600_000, 600_000, 1000):
+        gateway.node.gateway.start(ImportRequest("default", b"", bytes(size)), gateway.now_ns, gateway.answers.append)
+    assert gateway.later(0) == 2
+
+
+def test_a_group_queues_a_limited_number_of_exports() -> None:
+    alone, answers = Alone(), list[Any]()
+    scans, request = Scans(alone.store, lambda: 0), ScanRequest("default", None, export=((0, 0), (0, 0)))
+    for _ in range(EXPORTS_MAX + 1):
+        scans.export(request, answers.append)
+    assert [type(answer) for answer in answers] == [Overloaded]
+    _, on_rows = alone.asked.pop()
+    on_rows([], "the disk is busy")
+    scans.export(request, answers.append)
+    assert len(alone.asked) == EXPORTS_MAX, "a failed export frees its place"

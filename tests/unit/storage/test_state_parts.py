@@ -196,6 +196,18 @@ def test_every_owner_has_its_own_rows(node: Node, seed: int, rounds: int, monkey
         node.check()
 
 
+def test_a_copy_has_no_chunks_for_the_history_of_a_neighbour(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 100)
+
+    def chunks(name: str) -> int:
+        return transfer(node.state, node.other, node.owners[name].on_disk.mark, name=name)
+
+    for _ in range(30):
+        node.write("g1", node.batch(KEYS[20:22]))
+    node.take("g2", node.give("g1", LEFT))
+    assert chunks("g2") < 15 < 30 < chunks("g1")
+
+
 def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("URGENT_S", "POSTPONE_MAX_S"):
         monkeypatch.setattr(f"nodes.storage.state.store.{name}", 1e6)
