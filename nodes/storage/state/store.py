@@ -180,7 +180,8 @@ class StateStore:
         self._checkpoint_wal_bytes = min(checkpoint_wal_bytes, (memory_mb << 20) // CHECKPOINT_MEMORY_SHARE)
         self._checkpoint_interval_ns = int(checkpoint_interval_s * SECOND_NS)
         self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
-        self._checkpoint_not_before_ns = 0
+        self._checkpoint_retry_ns: int | None = None
+        """Set while the last checkpoint has failed or was postponed."""
         self._checkpoint_again_ns = 0
         self._idle_at_ns = 0
         """Time at which the node counts as idle unless another flush arrives."""
@@ -517,7 +518,10 @@ class StateStore:
         pause_is_over = now_ns >= min(self._checkpoint_again_ns, self._idle_at_ns)
         full = max(wal_bytes, self._flushed_bytes) >= self._checkpoint_wal_bytes
         due = full or (is_worthwhile and pause_is_over) or now_ns >= self._checkpoint_due_ns
-        if due and wal_bytes and now_ns >= self._checkpoint_not_before_ns:
+        if self._checkpoint_retry_ns is not None:  # even with a small WAL, or health would keep showing the failure
+            if now_ns >= self._checkpoint_retry_ns:
+                self._checkpoint()
+        elif due and wal_bytes:
             self._checkpoint()
 
     def _work_on(self, chore: _Chore) -> None:
@@ -601,7 +605,7 @@ class StateStore:
         else:
             ended_ns = self._clock.now_ns()
             self._note_failure("the checkpoint", "")
-            self._flushed_bytes = 0
+            self._flushed_bytes, self._checkpoint_retry_ns = 0, None
             self.checkpoints.add(ended_ns - began_ns)
             took_ms = (ended_ns - began_ns) // MILLISECOND_NS
             log.debug("checkpoint of %d bytes took %d ms; flushes waited", wal_bytes, took_ms)
@@ -610,7 +614,7 @@ class StateStore:
             marks = self._file.marks.items()
             self._on_event(Checkpointed({id: mark.last for id, mark in marks if not is_part(id)}))
             return
-        self._checkpoint_not_before_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
+        self._checkpoint_retry_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
 
 
 class _Closed(Exception):

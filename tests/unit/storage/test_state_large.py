@@ -1,5 +1,6 @@
 """Large values, the conversion to format 2, the list of the oplog's keys, and maintenance that fails."""
 
+import errno
 import random
 from collections.abc import Iterator
 from contextlib import closing
@@ -203,3 +204,22 @@ def test_maintenance_that_keeps_failing_is_reported_until_it_works(
         while state.maintenance.get(timeout=60).reason:
             pass
         assert state.contents("g1") == writer.on_disk
+
+
+@pytest.mark.usefixtures("hurried")
+def test_a_failed_checkpoint_is_retried_although_little_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new table asks for the checkpoint. Neither the size of the WAL nor the interval would ask again."""
+
+    def fail() -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    state, writer = State(tmp_path, checkpoint_interval_s=3600), Writer()
+    with closing(state.store):
+        with monkeypatch.context() as patch:
+            patch.setattr(state.store._file, "checkpoint", fail)
+            state.ask(writer.flush(puts([b"a"])))
+            assert state.maintenance.get(timeout=60).reason.startswith("the checkpoint fails: no space left")
+        while state.maintenance.get(timeout=60).reason:
+            pass
