@@ -82,7 +82,9 @@ replay after a crash."""
 CHECKPOINT_IDLE_S = 10.0
 """Time without flushes that ends the pause after a checkpoint early."""
 CHECKPOINT_BYTES_MIN = 1 << 20
-"""Smallest amount of WAL or of flushed operations that is worth an early checkpoint."""
+CHECKPOINT_BYTES_PER_KEY = 4
+"""Smallest amount of WAL or of flushed operations that is worth an early checkpoint. It grows with the state, because
+a checkpoint after scattered writes rewrites DuckDB's whole index of the keys."""
 CHECKPOINT_MEMORY_SHARE = 8
 """Rows stay in memory until a checkpoint, so the WAL is limited to the memory divided by this number."""
 CHECKPOINT_RETRY_S = 1.0
@@ -514,9 +516,11 @@ class StateStore:
                 self._work_on(chore)
         wal_bytes = self._file.wal_bytes()
         # Bulk appends bypass the WAL, so its size alone understates the work of a replay.
-        is_worthwhile = max(wal_bytes, self._flushed_bytes) >= CHECKPOINT_BYTES_MIN
+        written = max(wal_bytes, self._flushed_bytes)
+        keys = sum([mark.keys for mark in self._file.marks.values()])
+        is_worthwhile = written >= max(CHECKPOINT_BYTES_MIN, CHECKPOINT_BYTES_PER_KEY * keys)
         pause_is_over = now_ns >= min(self._checkpoint_again_ns, self._idle_at_ns)
-        full = max(wal_bytes, self._flushed_bytes) >= self._checkpoint_wal_bytes
+        full = written >= self._checkpoint_wal_bytes
         due = full or (is_worthwhile and pause_is_over) or now_ns >= self._checkpoint_due_ns
         if self._checkpoint_retry_ns is not None:  # even with a small WAL, or health would keep showing the failure
             if now_ns >= self._checkpoint_retry_ns:

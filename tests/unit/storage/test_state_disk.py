@@ -117,6 +117,18 @@ def test_an_idle_store_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     state.store.close()
 
 
+def test_few_writes_do_not_checkpoint_a_large_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("CHECKPOINT_PAUSE", 0), ("CHECKPOINT_BYTES_MIN", 1), ("CHECKPOINT_BYTES_PER_KEY", 500)):
+        monkeypatch.setattr(nodes.storage.state.store, name, value)
+    state, writer, keys = State(tmp_path), Writer(), [b"%d" % i for i in range(1000)]
+    state.do(writer.flush(puts(keys, bytes(1000))))
+    state.wait_checkpointed("g1", writer.on_disk.mark.last)
+    state.do(writer.flush(puts(keys[::100])))
+    state.do(writer.flush(puts(keys, bytes(1000))))
+    assert state.checkpoints.get(timeout=60) == {"g1": writer.on_disk.mark.last}
+    state.store.close()
+
+
 def test_a_torn_checkpoint_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """DuckDB rewrites blocks that the last checkpoint still uses, and a kill can tear them."""
     data, before, after = (tmp_path / name for name in ("data", "before", "after"))
