@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
@@ -39,7 +40,8 @@ if TYPE_CHECKING:
     Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
     """`Membership.replace`."""
 
-UNWRITTEN_CHUNKS_MAX = 8
+CHUNKS_AT_ONCE = 8
+"""Chunks in one transaction. DuckDB writes whole row groups straight to its file, and fewer rows twice."""
 MB_PER_CHUNK = 128
 """Memory that DuckDB may need to write a chunk, whose rows can take 16 MB."""
 
@@ -59,7 +61,9 @@ class _Transfer:
     cursor: Any = None
     """Start of the next chunk."""
     steps: deque[Load | Drop | Callable[[_Transfer], None]] = field(default_factory=deque)
-    """Writes, and what follows them, in order. The first one is in progress."""
+    """Writes, and what follows them, in order."""
+    is_busy: bool = False
+    """Whether the first step is in progress."""
     request_number: int = 0
     """Number of the request in flight. Replies to earlier requests are ignored."""
     requested_ns: int = 0
@@ -199,6 +203,7 @@ class Snapshots(TimedComponent):
             # accepts no entries, so the replica cannot become a member during the transfer.
             base_seq = max(mark.last, log.applied_seq, log.base_seq, 1)
             transfer.replica = self._replace(transfer.replica, Mark(), (), base_seq)
+            transfer.replica.copied = _fraction_before(transfer.cursor)
             return self._node.when_durable(go_on)
         transfer.replica.copied = _fraction_before(transfer.cursor)
         if _spans_hand_over(transfer.mark, mark):
@@ -212,38 +217,36 @@ class Snapshots(TimedComponent):
         if not transfer.cursor:
             return self._queue(transfer, *loads, self._next_part)
         self._queue(transfer, *loads)
-        if len(transfer.steps) < UNWRITTEN_CHUNKS_MAX:
+        if len(transfer.steps) <= CHUNKS_AT_ONCE:
             return self._pause(chunk_bytes, transfer)
         return transfer.steps.insert(1, partial(self._pause, chunk_bytes))
 
     def _queue(self, transfer: _Transfer, *steps: Load | Drop | Callable[[_Transfer], None]) -> None:
-        is_idle = not transfer.steps
         transfer.steps += steps
-        if is_idle:
-            self._begin_step(transfer)
+        self._begin_step(transfer)
 
     def _begin_step(self, transfer: _Transfer) -> None:
-        if not transfer.steps or self._transfers.get(transfer.replica.id) is not transfer:
+        """Begin the first step. A chunk waits for the next ones of its table, as far as DuckDB's memory allows."""
+        steps = transfer.steps
+        if transfer.is_busy or not steps or self._transfers.get(transfer.replica.id) is not transfer:
             return None
-        self._join_chunks(transfer.steps)
-        if isinstance(step := transfer.steps[0], Load | Drop):
+        count_max = min(Budget.of(self._node.knobs).duckdb_mb // MB_PER_CHUNK, CHUNKS_AT_ONCE)
+        if chunks := _leading_chunks(steps, count_max):
+            if len(chunks) == len(steps) < count_max:
+                return None  # the last chunk is followed by another step, so this wait ends
+            for _ in chunks[1:]:
+                steps.popleft()
+            steps[0] = replace(chunks[0], later=[load.chunk for load in chunks[1:]])
+        transfer.is_busy = True
+        if isinstance(step := steps[0], Load | Drop):
             return self._node.query_disk(step, partial(self._end_step, transfer))
         step(transfer)
         return self._end_step(transfer, [], None)
 
-    def _join_chunks(self, steps: deque[Any]) -> None:
-        """Let the first step write the chunks of the following ones too, as far as DuckDB's memory allows."""
-        count_max = Budget.of(self._node.knobs).duckdb_mb // MB_PER_CHUNK
-        while len(steps) > 1 and all(isinstance(step, Load) and step.chunk for step in (steps[0], steps[1])):
-            first, second = steps[0], steps[1]
-            if (first.group, first.table) != (second.group, second.table) or len(first.later) + 2 > count_max:
-                return
-            steps.popleft()
-            steps[0] = replace(first, later=[*first.later, second.chunk])
-
     def _end_step(self, transfer: _Transfer, _rows: list[Any], failure: str | None) -> None:
         transfer.steps.popleft()
         if failure is None:
+            transfer.is_busy = False
             self._begin_step(transfer)
         elif self._transfers.get(transfer.replica.id) is transfer:
             self.abort(transfer.replica.id)  # unreadable despite its checksum; the next catch-up starts over
@@ -288,11 +291,24 @@ class Snapshots(TimedComponent):
         return None
 
 
+def _leading_chunks(steps: deque[Any], count_max: int) -> list[Load]:
+    """Return the first steps that write chunks of one table."""
+
+    def is_alike(step: object) -> bool:
+        first = steps[0]
+        return isinstance(step, Load) and bool(step.chunk) and (step.group, step.table) == (first.group, first.table)
+
+    return [*takewhile(is_alike, islice(steps, count_max))]
+
+
 def _fraction_before(cursor: Any) -> float:
-    """Estimate the progress of a transfer, counting the data as one half and its history as the other."""
+    """Estimate the progress of a transfer, counting the data as one half and its history as the other.
+
+    The result is never 0, which tells the coordinator that a learner catches up from the log.
+    """
     table, index, count, _ = cursor or ("clients", 0, 1, None)
     start = {"kv": 0.0, "oplog": 0.5}.get(table, 1.0)
-    return min(start + index / count / 2, 1.0)
+    return min(max(start + index / count / 2, 0.01), 1.0)
 
 
 def _spans_hand_over(first: Mark, later: Mark) -> bool:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Shard, ShardMap
     from nodes.kv.store import Store
 
-PAUSE_NS_PER_KEY = 100
+PAUSE_NS_PER_KEY = 300
 """A count visits every leaf of the index. With this pause after it, counts take about 1 % of the time."""
 OVERWRITES_MAX = 1024
 """Recent overwrites that a count adds to the index. The sizes of the others follow in later counts."""

@@ -10,6 +10,7 @@ import pytest
 from bus_kv.client.session import Session
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import decode_body, encode_json
+from nodes.node import NodeMachine
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.run import check_groups
@@ -161,6 +162,11 @@ class Move(Stage):
             self.request("put", key=f"a{i % 20}", value="")
             self.rest(50)
         pytest.fail("the logs are not trimmed")
+
+    def is_copying(self, node: Process, group: str) -> bool:
+        """Return whether the node has received a chunk of the group's snapshot. It may not have written it yet."""
+        machine = node.machine
+        return isinstance(machine, NodeMachine) and group in machine.replicas and machine.replicas[group].copied > 0
 
     def is_member(self, node: Process) -> bool:
         """Return whether the node, with its current disk, is a member of all groups."""

@@ -150,7 +150,7 @@ def test_a_range_is_lost_while_a_learner_copies_its_group() -> None:
     stage.order()
     stage.trim()
     stage.faults.replace_disk(node)
-    stage.until(lambda: bool(node.disk and node.disk.state.group("g1").rows), "the first chunk")
+    stage.until(partial(stage.is_copying, node, "g1"), "the first chunk")
     stage.is_lost = news_of_the_loss
     stage.until(lambda: bool(stage.cluster.parts), "the loss")
     assert not stage.is_member(node)

@@ -88,7 +88,7 @@ def test_in_the_next_epoch_the_new_primary_is_asked() -> None:
 
 def test_a_learner_restarts_the_transfer_after_an_unwritable_chunk() -> None:
     learner = Learner()
-    learner.ask_for_snapshot()(chunk())
+    learner.ask_for_snapshot()({**chunk(), "place": None})
     node = learner.node
     append = node.take_ready(node.now_ns).append
     assert append is not None
@@ -102,6 +102,26 @@ def test_a_learner_restarts_the_transfer_after_an_unwritable_chunk() -> None:
     assert [(load.table, load.mark) for load in loads_in(node)] == [("", None)]
     learner.ask_for_snapshot()
     assert node.replicas.use("g1").log.is_learner
+
+
+@pytest.mark.parametrize(("duckdb_mb", "together"), [(4096, 8), (300, 2), (64, 1)])
+def test_a_learner_writes_chunks_together_and_stops_asking_while_its_disk_is_behind(
+    duckdb_mb: int, together: int
+) -> None:
+    learner = Learner(duckdb_memory_mb=duckdb_mb)
+    node = learner.node
+    learner.ask_for_snapshot()(chunk())
+    append = node.take_ready(node.now_ns).append
+    assert append is not None
+    node.step(AppendCompleted(append.ticket), node.now_ns)
+    [clear] = loads_in(node)
+    node.step(Answered(clear.ticket), node.now_ns)
+    for _ in range(30):
+        node.membership.snapshots.on_deadline(node.now_ns + SECOND_NS // 100)
+        if learner.calls:
+            learner.calls.pop()[2](chunk())
+    assert [1 + len(load.later) for load in loads_in(node)] == [together]
+    assert "g1" not in node.membership.snapshots.timers, "it asks again only after the write"
 
 
 def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> None:
