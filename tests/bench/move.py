@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import cycle, pairwise
@@ -65,23 +66,31 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
 
 
 async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
-    """Copy a replica of a group to a spare node, first alone and then beside writers. Raises ClusterError."""
-    data, (giver, taker) = plan.data(), _GROUPS
-    async with private_cluster(setup.folder, max(setup.nodes, 3) + 2) as (cluster, db):
+    """Copy a replica of a group to a spare node: in each round alone, and then beside writers. Raises ClusterError."""
+    data, (giver, taker), rounds = plan.data(), _GROUPS, []
+    async with private_cluster(setup.folder, max(setup.nodes, 3) + 1) as (cluster, db):
         await _lay_out(db, is_far=False)
         setup.note(f"loading {plan.keys:,} keys")
         await load_varied(db, _MOVING, data.keys, plan.value_bytes)
-        members = (await admin.with_group(db, _SHARD))["members"]
-        first, second, *_ = sorted({*cluster.node_ids} - {*members})
-        await until_idle(cluster)
-        setup.note(f"copying a replica to {first}")
-        began_ns = monotonic_ns()
-        await admin.move(db, _SHARD, members[-1], first)
-        alone = plan.keys / ((monotonic_ns() - began_ns) / 1e9)
-        await until_idle(cluster)
-        setup.note(f"copying a replica to {second}, beside writers")
-        figures = await _round(db, plan, data, giver, taker, partial(admin.move, db, _SHARD, first, second))
-    return [_row(name, [figure]) for name, figure in (figures | {"keys/s without writers": (alone, None)}).items()]
+
+        async def next_copy() -> Callable[[], Awaitable[object]]:
+            members = (await admin.with_group(db, _SHARD))["members"]
+            spare = min({*cluster.node_ids} - {*members})
+            await cluster.kill(spare)
+            shutil.rmtree(cluster.folder / spare)  # a node keeps its replica for a while after it has left
+            await cluster.restart(spare)
+            await cluster.wait_healthy()
+            await until_idle(cluster)
+            return partial(admin.move, db, _SHARD, members[-1], spare)
+
+        for number in range(plan.rounds):
+            setup.note(f"round {number + 1}")
+            copy, began_ns = await next_copy(), monotonic_ns()
+            await copy()
+            alone = plan.keys / ((monotonic_ns() - began_ns) / 1e9)
+            rounds.append(await _round(db, plan, data, giver, taker, await next_copy()))
+            rounds[-1]["keys/s without writers"] = alone, None
+    return [_row(name, [figures[name] for figures in rounds]) for name in rounds[0]]
 
 
 async def _lay_out(db: Client, is_far: bool) -> None:
