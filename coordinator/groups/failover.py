@@ -40,6 +40,7 @@ from coordinator.groups.roles import (
     reconfigured,
     shrink,
     spares_beside,
+    take_back,
     transfer,
 )
 
@@ -106,7 +107,8 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return during_hand_over(group, map, view)
     if group.move and (roles := move_replica(group, map, view)):
         return roles
-    return drop_surplus_learners(group) or grow(group, map, view) or shrink(group, map) or transfer(group, view)
+    refilled = drop_surplus_learners(group) or grow(group, map, view) or take_back(group, map, view)
+    return refilled or shrink(group, map) or transfer(group, view)
 
 
 def _primary_is_lost(group: Group, view: ClusterView) -> bool:

@@ -28,6 +28,8 @@ MOVES_MAX = 2
 """Limit of concurrent replica moves. Each one loads the network and two disks."""
 CAUGHT_UP_OPERATIONS = 1000
 """The greatest lag with which a learner becomes a member."""
+COPIED_MAX = 0.5
+"""A copy that has come this far is finished, even if a former member returns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,6 +261,26 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
 
     best = min(spares, key=rank)
     return Roles(group.members, group.primary, (*group.learners, best))
+
+
+def take_back(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Replace a learner that has begun a long copy by a former member that has returned with its state.
+
+    The log brings that node up to date in seconds, and a copy may take minutes. If the log no longer reaches back, the
+    node discards its state and is copied to instead. So no node is taken back twice.
+    """
+    if group.move or len(group.learners) != 1:
+        return None
+    copy = view.report(group.id, group.learners[0])
+    if copy is None or not 0 < copy.copied < COPIED_MAX:
+        return None
+    members = nodes_of(group)
+    for spare in spares_beside({*members, group.learners[0].node}, map, view):
+        report = view.report(group.id, spare)
+        is_in_own_zone = map.nodes[spare.node].zone not in zones_of(members, map.nodes)
+        if report and report.flushed and is_in_own_zone and view.is_fresh(group.id, spare):
+            return Roles(group.members, group.primary, (spare,))
+    return None
 
 
 def spares_beside(used: set[str], map: ShardMap, view: ClusterView) -> list[Member]:

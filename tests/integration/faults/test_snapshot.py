@@ -79,6 +79,32 @@ async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(nat
         assert count["count"] == COUNT + 1
 
 
+@pytest.mark.slow
+async def test_a_member_that_returns_stops_the_copy_to_a_spare_node(nats_url: str, tmp_path: Path) -> None:
+    """The copy never ends, so only the former member can complete the group."""
+    knobs = {**TRIMMED, "log_keep_bytes": 1 << 20, "log_bytes_max": 1 << 20, "snapshot_bytes_per_s": 1}
+    async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0, **knobs) as cluster:
+        for i in range(40):  # 8 MB
+            puts = [{"op": "put", "key": f"{i}/{j}", "value": "v" * 2000} for j in range(100)]
+            await cluster.until_ok("batch", ops=puts, consistency="all")
+
+        async def are_trimmed() -> bool:
+            await cluster.until_ok("put", key="0/0", value="v")  # a log is trimmed only when it is written to
+            return all(entries_in_log(cluster.data(node))[1] > 1000 for node in ("n1", "n2"))
+
+        async def is_copying() -> bool:
+            return (await cluster.shard())["learners"] == ["n4"]
+
+        await until(are_trimmed)
+        cluster.kill("n3")
+        cluster.start_node("n4")
+        await until(is_copying)
+        cluster.restart("n3")
+        await cluster.until_members("n1", "n2", "n3")
+        await cluster.until_ok("admin.transfer", shard="s1", to="n3")
+        assert (await cluster.until_ok("scan", count_only=True))["count"] == 4000
+
+
 async def leave_behind(cluster: Cluster, node: str) -> None:
     """Kill a backup and write more than the logs of the others keep."""
     cluster.kill(node)

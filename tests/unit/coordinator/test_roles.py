@@ -109,3 +109,16 @@ def test_a_spare_node_copies_a_group_unless_a_member_is_restarting(
     known.down, known.downtime_ns = {"n3"}, lambda _: int(down_s * SECOND_NS)
     roles = next_roles(group, a_map(group, nodes=nodes.values()), known)
     assert roles == (None if waits else Roles(members, "n1", (spare,)))
+
+
+@pytest.mark.parametrize(
+    ("copied", "flushed", "is_taken_back"), [(0.1, 8, True), (0.0, 8, False), (0.6, 8, False), (0.1, 0, False)]
+)
+def test_a_member_that_returns_replaces_a_long_copy(copied: float, flushed: int, is_taken_back: bool) -> None:
+    """A node whose own copy was stopped has no state. It must not take the place back, or neither copy would end."""
+    former, spare = Member("n3", "i3"), Member("n4", "i4")
+    group = a_group(epoch=EPOCH, nonce=NONCE, members=(N1, N2), learners=(spare,))
+    known = view(n1=(5, 9), n2=(5, 9), n3=(4, 8), n4=(0, 0))
+    known.beats["n3"].groups[0].flushed, known.beats["n4"].groups[0].copied = flushed, copied
+    roles = next_roles(group, a_map(group, nodes=nodes_of((N1, N2, former, spare)).values()), known)
+    assert roles == (Roles((N1, N2), "n1", (former,)) if is_taken_back else None)
