@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,7 +15,7 @@ from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.runtime.otlp import Source
-from bus_kv.runtime.process import ProcessError, check_cluster_format, unless_stopped
+from bus_kv.runtime.process import check_cluster_format, run_server, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import Subjects, last_token
 from coordinator.admin.operations import KINDS
@@ -27,11 +26,10 @@ from observability.metrics import common, exported, requests
 from observability.traces import span_exporter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
-    from bus_kv.knobs import Knobs
-    from bus_kv.runtime.connection import ConnectOptions
     from bus_kv.runtime.nats_bus import MapStore
+    from bus_kv.runtime.process import ServerOptions
     from observability.catalogue import Reading
 
 log = logging.getLogger("bus_kv.coordinator")
@@ -43,40 +41,19 @@ REPLAYED_MAX = 4000
 REPLICAS_CHECK_S = 3600.0
 
 
-@dataclass(frozen=True, slots=True)
-class CoordinatorOptions:
-    id: str
-    connection: ConnectOptions
-    knobs: Knobs
-    metrics_port: int | None = None
-    """Port of the Prometheus endpoint."""
-
-
-async def serve_coordinator(options: CoordinatorOptions, stop: asyncio.Event) -> int:
+async def serve_coordinator(options: ServerOptions, stop: asyncio.Event) -> int:
     """Run a coordinator until `stop`. Raises ProcessError, BusUnreachable, CredentialsRefused and BusError."""
     log.info("bus_kv %s: coordinator %s", bus_kv.__version__, options.id)
-    on_reconnect: list[Callable[[], None]] = []
-
-    def reconnected() -> None:
-        for callback in on_reconnect:
-            callback()
-
-    bus = NatsBus(options.connection, reconnected)
+    bus = NatsBus(options.connection)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(bus.close)
         if not await unless_stopped(bus.open(), stop):
             return 0
         log.info("connected to NATS at %s", options.connection.addresses)
-        return await _serve(options, bus, stop, on_reconnect, stack)
+        return await _serve(options, bus, stop, stack)
 
 
-async def _serve(
-    options: CoordinatorOptions,
-    bus: NatsBus,
-    stop: asyncio.Event,
-    on_reconnect: list[Callable[[], None]],
-    stack: contextlib.AsyncExitStack,
-) -> int:
+async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stack: contextlib.AsyncExitStack) -> int:
     subjects, clock = Subjects(options.connection.root), Clock()
     store_timeout_s = options.knobs.store_timeout_ms / 1000
     store = bus.map_store(subjects.bucket, store_timeout_s)
@@ -123,25 +100,19 @@ async def _serve(
         replays[:] = [t for t in replays if not t.done()]
         replays.append(asyncio.create_task(replay()))
 
-    on_reconnect.append(reconnected)
+    async def leave() -> None:
+        for task in replays:
+            task.cancel()
+        log.info("stopping")
+        machine.leave()
+        await driver.finish(2.0)
+
+    bus.on_restored = reconnected
     bus.on_max_payload = machine.set_max_payload
     machine.set_max_payload(bus.max_payload_bytes)
-    follow = asyncio.create_task(bus.follow_max_payload(options.knobs.max_payload_check_s))
-    check = asyncio.create_task(_warn_of_one_replica(store))
-    turns = asyncio.create_task(driver.run())
-    stopping = asyncio.create_task(stop.wait())
-    await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
-    stopping.cancel()
-    for task in (*replays, check, follow):
-        task.cancel()
-    halt = turns.result() if turns.done() else None
-    if halt:
-        driver.halt = None  # a coordinator that halts still hands over its lease
-        turns = asyncio.create_task(driver.run())
-    await _leave(machine, driver, bus)
-    turns.cancel()
-    if halt:
-        raise ProcessError(halt.message)
+    chores = bus.follow_max_payload(options.knobs.max_payload_check_s), _warn_of_one_replica(store)
+    # A coordinator that halts still hands over its lease.
+    await run_server(driver, stop, leave, *chores, leaves_after_failure=True)
     return 0
 
 
@@ -170,16 +141,6 @@ async def _warn_of_one_replica(store: MapStore) -> None:
                 "stop failover: see docs/how-to/troubleshoot.md"
             )
         await asyncio.sleep(REPLICAS_CHECK_S)
-
-
-async def _leave(machine: CoordinatorMachine, driver: Driver, bus: NatsBus) -> None:
-    log.info("stopping")
-    machine.leave()
-    driver.wake()
-    with contextlib.suppress(TimeoutError, BusError):
-        async with asyncio.timeout(2.0):
-            await driver.until(lambda: driver.is_idle)
-        await bus.flush()
 
 
 def _readings(machine: CoordinatorMachine, driver: Driver) -> Iterator[Reading]:

@@ -21,9 +21,16 @@ from bus_kv.protocol.requests import VERBS
 from bus_kv.protocol.shard_map import stored_map
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
-from bus_kv.runtime.nats_bus import BusError, NatsBus
+from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.runtime.otlp import Source
-from bus_kv.runtime.process import Collector, ProcessError, check_cluster_format, unless_stopped
+from bus_kv.runtime.process import (
+    GarbageCollector,
+    ProcessError,
+    ServerOptions,
+    check_cluster_format,
+    run_server,
+    unless_stopped,
+)
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
@@ -44,8 +51,6 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import ReplicaRow
     from bus_kv.core.machine import Span
-    from bus_kv.knobs import Knobs
-    from bus_kv.runtime.connection import ConnectOptions
     from bus_kv.runtime.nats_bus import MapStore
 
 log = logging.getLogger("bus_kv.node")
@@ -57,17 +62,12 @@ START_EMPTY = "move the data directory away and start the node with an empty one
 
 
 @dataclass(frozen=True, slots=True)
-class NodeOptions:
-    id: str
+class NodeOptions(ServerOptions):
     data: Path
-    connection: ConnectOptions
-    knobs: Knobs
-    zone: str | None = None
-    weight: int = 1
-    rebuild: bool = False
+    zone: str | None
+    weight: int
+    rebuild: bool
     """Whether to set the state aside and rebuild it from the log."""
-    metrics_port: int | None = None
-    """Port of the Prometheus endpoint."""
 
 
 async def serve_node(options: NodeOptions, stop: asyncio.Event) -> int:
@@ -166,7 +166,7 @@ class NodeProcess:
             },
             refuse=self._machine.requests.refuse_overloaded,
             express=self._machine.express,
-            after_turn=Collector().after_turn,
+            after_turn=GarbageCollector().after_turn,
             trace=trace,
             failovers=partial(self._bus.read_events, self._subjects.failovers_stream, store_timeout_s),
         )
@@ -221,20 +221,8 @@ class NodeProcess:
         self._requests.on_spares_dropped = self._on_weights_dropped
         self._on_max_payload(self._bus.max_payload_bytes)
         self._service().start()
-        checks = asyncio.create_task(self._bus.follow_max_payload(self._options.knobs.max_payload_check_s))
-        turns = asyncio.create_task(self._driver.run())
-        stopping = asyncio.create_task(stop.wait())
-        await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        checks.cancel()
-        if turns.done():
-            halt = turns.result()
-            if halt.exit_code:
-                raise ProcessError(halt.message)
-            self._driver.halt = None  # a clean halt still drains the requests in flight
-            turns = asyncio.create_task(self._driver.run())
-        await self._leave()
-        turns.cancel()
+        checks = self._bus.follow_max_payload(self._options.knobs.max_payload_check_s)
+        await run_server(self._driver, stop, self._leave, checks)
         return 0
 
     async def _leave(self) -> None:
@@ -250,11 +238,7 @@ class NodeProcess:
             async with asyncio.timeout(DRAIN_S):
                 await self._driver.until(lambda: not self._machine.is_busy)
         self._machine.leave(self._clock.now_ns())
-        self._driver.wake()
-        with contextlib.suppress(BusError, TimeoutError):
-            async with asyncio.timeout(DRAIN_S):
-                await self._driver.until(lambda: self._driver.is_idle)
-            await self._bus.flush()
+        await self._driver.finish(DRAIN_S)
 
     async def _why_not_ready(self, stop: asyncio.Event) -> list[str]:
         if stop.is_set() or not self._machine.is_running:

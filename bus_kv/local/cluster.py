@@ -103,7 +103,7 @@ class LocalCluster:
             self.metrics_ports = {id: metrics_port + i for i, id in enumerate(ids)}
         self._connection = connection
         self._guard = Guard(None if folder else self.folder)
-        self._nats = None if connection else _Nats(self.folder / "nats", self._guard, port)
+        self._nats = None if connection else NatsServer(self.folder / "nats", port=port, guard=self._guard)
         self._lock = -1
         self._background: Background[LocalCluster]
 
@@ -160,7 +160,7 @@ class LocalCluster:
 
     async def _start_nats(self) -> None:
         if self._nats is not None:
-            await self._nats.start()
+            await _start(self._nats)
             return
         bus = NatsBus(self.connection)
         await bus.open(_NATS_DEADLINE_S)
@@ -259,7 +259,7 @@ class LocalCluster:
     async def restart(self, id: str) -> None:
         """Restart a process with its existing data. Kill it first if it is still running."""
         await self._process(id).kill()
-        await self._process(id).start()
+        await _start(self._process(id))
 
     def pause(self, id: str) -> None:
         """Pause a process with SIGSTOP to simulate a stalled machine."""
@@ -269,7 +269,7 @@ class LocalCluster:
         """Resume a paused process."""
         self._process(id).signal(signal.SIGCONT)
 
-    def _process(self, id: str) -> Child | _Nats:
+    def _process(self, id: str) -> Child:
         if id == _NATS_NAME and self._nats is not None:
             return self._nats
         if id not in self.children:
@@ -331,8 +331,7 @@ class LocalCluster:
         """Return the exit reason of each process that has exited, by name."""
         all = {name: child.obituary() for name, child in self.children.items()}
         ended = {name: text for name, text in all.items() if text is not None}
-        if self._nats is not None and not self._nats.is_running:
-            self._guard.forget(self._nats.pid)
+        if self._nats is not None and self._nats.obituary():
             ended[_NATS_NAME] = f"nats-server exited (log: {self._nats.log_path})"
         return ended
 
@@ -379,25 +378,11 @@ class BlockingCluster(Blocking[LocalCluster]):
         return self._target.pids
 
 
-class _Nats(NatsServer):
-    """A nats-server that is registered with the cluster's guard."""
-
-    def __init__(self, folder: Path, guard: Guard, port: int | None) -> None:
-        super().__init__(folder, port=port)
-        self._guard = guard
-
-    async def start(self) -> None:
-        """Start the server. Raises ClusterError."""
-        try:
-            await super().start()
-        except NatsServerError as error:
-            raise ClusterError(str(error)) from None
-        self._guard.watch(self.pid)
-
-    async def end(self, number: signal.Signals) -> None:
-        if self.is_running:
-            await super().end(number)
-            self._guard.forget(self.pid)
+async def _start(child: Child) -> None:
+    try:
+        await child.start()
+    except NatsServerError as error:
+        raise ClusterError(str(error)) from None
 
 
 def _check_id(node: str) -> None:

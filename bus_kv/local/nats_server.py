@@ -4,13 +4,12 @@ import asyncio
 import contextlib
 import json
 import re
-import signal
 import socket
-import subprocess
 from pathlib import Path
 from typing import Any, Self
 
 from bus_kv.local.nats_program import NatsServerError, NatsServerMissing, Version, find_nats_server, server_version
+from bus_kv.local.processes import Child, Guard
 
 SYNC_ALWAYS_VERSION_MIN = (2, 10, 0)
 """Older servers refuse the option and write to disk once a minute."""
@@ -23,7 +22,6 @@ _LOG_LINES_MAX = 5
 _INFO_BYTES_MAX = 1 << 20
 
 _START_TIMEOUT_S = 10.0
-_STOP_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 0.02
 
 
@@ -85,7 +83,7 @@ async def read_info(host: str, port: int) -> dict[str, Any]:
     return info
 
 
-class NatsServer:
+class NatsServer(Child):
     """A nats-server process with JetStream. It keeps its port and data across restarts.
 
     `folder` holds the configuration, log and data. `port` defaults to a free one. `extra` and `sync_always` go to
@@ -101,12 +99,13 @@ class NatsServer:
         extra: str = "",
         sync_always: bool = True,
         config: Path | None = None,
+        guard: Guard | None = None,
     ) -> None:
         self.folder = folder.absolute()
-        self.log_path = self.folder / "nats-server.log"
+        super().__init__(self.folder.name, [], {}, self.folder / "nats-server.log", guard)
+        self._cwd = self.folder
         self._binary, self._port = binary, port
         self._extra, self._sync_always, self._config = extra, sync_always, config
-        self._process: asyncio.subprocess.Process | None = None
         self.version: Version = (0, 0, 0)
         """The server's version, set by `start`."""
 
@@ -118,24 +117,10 @@ class NatsServer:
         await self.stop()
 
     @property
-    def name(self) -> str:
-        return self.folder.name
-
-    @property
     def url(self) -> str:
         """`nats://host:port`, known once started."""
         assert self._port is not None
         return f"nats://{_HOST}:{self._port}"
-
-    @property
-    def pid(self) -> int:
-        """Id of the current or most recent process."""
-        assert self._process is not None
-        return self._process.pid
-
-    @property
-    def is_running(self) -> bool:
-        return self._process is not None and self._process.returncode is None
 
     async def start(self) -> None:
         """Start the server and wait up to 10 s until it accepts clients. Raises NatsServerError, quoting its log."""
@@ -150,58 +135,21 @@ class NatsServer:
             for stale in self.folder.glob("*.ports"):
                 stale.unlink()
             config.write_text(self._config_text())
-            log = self.log_path.open("ab")
+            self.log_path.touch()
         except OSError as error:
             raise NatsServerError(f"cannot write to {self.folder}: {error.strerror}") from error
-        with log:
-            log_start_bytes = log.tell()
-            self._process = await asyncio.create_subprocess_exec(
-                str(binary.absolute()),
-                "--config",
-                str(config),
-                "--addr",
-                _HOST,
-                "--port",
-                str(port),
-                "--ports_file_dir",
-                str(self.folder),
-                cwd=self.folder,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,  # Ctrl-C goes to the parent, which stops the server last
-            )
+        self._argv = [str(binary.absolute()), "--config", str(config), "--addr", _HOST, "--port", str(port)]
+        self._argv += ["--ports_file_dir", str(self.folder)]
+        await super().start()
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
-                self._port = await self._ready(self._process)
+                self._port = await self._ready()
         except (NatsServerError, TimeoutError, OSError):
             await self.kill()
-            raise NatsServerError(self._failure(log_start_bytes)) from None
+            raise NatsServerError(self._failure()) from None
         except BaseException:
             await self.kill()
             raise
-
-    async def stop(self) -> None:
-        """Shut the server down if it is running. Kill it after 10 s."""
-        try:
-            await self.end(signal.SIGTERM)
-        except TimeoutError:
-            await self.kill()
-
-    async def kill(self) -> None:
-        await self.end(signal.SIGKILL)
-
-    async def end(self, number: signal.Signals) -> None:
-        """Send a signal and wait for the exit. Raises TimeoutError after 10 s."""
-        self.signal(number)
-        self.signal(signal.SIGCONT)  # it may have been paused
-        if self._process is not None:
-            async with asyncio.timeout(_STOP_TIMEOUT_S):
-                await self._process.wait()
-
-    def signal(self, number: signal.Signals) -> None:
-        if self._process is not None and self._process.returncode is None:
-            self._process.send_signal(number)
 
     def _config_text(self) -> str:
         if self._config is not None:
@@ -214,10 +162,10 @@ class NatsServer:
             sync_always=self._sync_always,
         )
 
-    async def _ready(self, process: asyncio.subprocess.Process) -> int:
+    async def _ready(self) -> int:
         """Wait until this process accepts clients, and return its port."""
-        while process.returncode is None:
-            for path in self.folder.glob(f"*_{process.pid}.ports"):
+        while self.is_running:
+            for path in self.folder.glob(f"*_{self.pid}.ports"):
                 with contextlib.suppress(json.JSONDecodeError):  # the file may be half written
                     port = int(json.loads(path.read_text())["nats"][0].rpartition(":")[2])
                     await read_info(_HOST, port)
@@ -225,10 +173,8 @@ class NatsServer:
             await asyncio.sleep(_POLL_INTERVAL_S)
         raise NatsServerError
 
-    def _failure(self, log_start_bytes: int) -> str:
-        with self.log_path.open("rb") as log:
-            log.seek(log_start_bytes)
-            lines = log.read().decode(errors="replace").splitlines()
+    def _failure(self) -> str:
+        lines = self._log_tail()
         complaints = [line for line in lines if "[INF]" not in line] or lines
         reason = "; ".join(
             re.sub(r"^\[\d+\] \S+ \S+ (\[\w+\] )?", "", line).strip(" ;") for line in complaints[-_LOG_LINES_MAX:]

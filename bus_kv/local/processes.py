@@ -96,12 +96,13 @@ class Guard:
 
 
 class Child:
-    """A restartable child process that a guard watches."""
+    """A restartable child process. Without a guard it may outlive this process."""
 
-    def __init__(self, name: str, argv: list[str], env: Mapping[str, str], log_path: Path, guard: Guard) -> None:
+    def __init__(self, name: str, argv: list[str], env: Mapping[str, str], log_path: Path, guard: Guard | None) -> None:
         self.name = name
         self.log_path = log_path
         self._argv, self._env, self._guard = argv, {**os.environ, **env}, guard
+        self._cwd: Path | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._log_start_bytes = 0
 
@@ -122,6 +123,7 @@ class Child:
             self._process = await asyncio.create_subprocess_exec(
                 *self._argv,
                 env=self._env,
+                cwd=self._cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -130,7 +132,8 @@ class Child:
             )
         finally:
             os.close(log)
-        self._guard.watch(self._process.pid)
+        if self._guard is not None:
+            self._guard.watch(self.pid)
 
     async def stop(self) -> None:
         """Stop the process with SIGTERM, or with SIGKILL if it does not exit in time."""
@@ -159,13 +162,17 @@ class Child:
     async def _wait(self) -> None:
         assert self._process is not None
         await self._process.wait()
-        self._guard.forget(self._process.pid)
+        self._forget()
+
+    def _forget(self) -> None:
+        if self._guard is not None:
+            self._guard.forget(self.pid)
 
     def obituary(self) -> str | None:
         """Return the exit reason and the last log line, or None if the process is running."""
         if self._process is None or self._process.returncode is None:
             return None
-        self._guard.forget(self._process.pid)
+        self._forget()
         code = self._process.returncode
         how = f"exit code {code}" if code >= 0 else f"signal {signal.Signals(-code).name}"
         last = self._last_line()
@@ -173,9 +180,13 @@ class Child:
 
     def _last_line(self) -> str:
         """Return the last error message in the log, or the last line if there is none."""
+        lines = self._log_tail()
+        errors = [line for line in lines if line.startswith("bus-kv: ")]
+        return (errors or lines or [""])[-1].removeprefix("bus-kv: ")
+
+    def _log_tail(self) -> list[str]:
+        """Return the last lines that the newest process has logged."""
         with self.log_path.open("rb") as log:
             size_bytes = log.seek(0, os.SEEK_END)
             log.seek(max(self._log_start_bytes, size_bytes - _LOG_TAIL_BYTES))
-            lines = log.read().decode(errors="replace").splitlines()
-        errors = [line for line in lines if line.startswith("bus-kv: ")]
-        return (errors or lines or [""])[-1].removeprefix("bus-kv: ")
+            return log.read().decode(errors="replace").splitlines()

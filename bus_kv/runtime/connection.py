@@ -325,7 +325,7 @@ def _read_jwt(path: Path) -> str:
     return jwt.group(1)
 
 
-def _creds_kwargs(path: Path) -> dict[str, Any]:
+def _creds_kwargs(path: Path) -> dict[str, Callable[..., bytes]]:
     """Return callbacks that reread the file on every connect, so that renewed credentials take effect.
 
     nats-py's reader hangs on a file without a JWT. Its reconnect loop survives only NATS errors and OSError, so a

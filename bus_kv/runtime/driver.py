@@ -39,6 +39,7 @@ from bus_kv.core.machine import (
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
+from bus_kv.runtime.nats_bus import BusError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -74,6 +75,14 @@ class State(Protocol):
 
 
 class Driver:
+    """Feeds one machine its events and performs its effects. Only the event loop's thread may call it.
+
+    - Turns never overlap, and run only during `run`. After a direct call to the machine, call `wake`.
+    - A turn's messages are written before its `Append` starts. The machine holds back those that need the disk.
+    - Each request to the map's store gets one result, even if it fails.
+    - Nothing is retried here. A message may be lost, and the machine sends it again.
+    """
+
     def __init__(
         self,
         machine: Machine,
@@ -409,6 +418,14 @@ class Driver:
     def is_idle(self) -> bool:
         """Whether no event is pending and no request to the store is in flight."""
         return not (self._next_turn or self._is_woken or self._inbox or self._tasks)
+
+    async def finish(self, deadline_s: float) -> None:
+        """Perform the machine's last effects, and wait until NATS has them. Gives up silently."""
+        self.wake()
+        with contextlib.suppress(BusError, TimeoutError):
+            async with asyncio.timeout(deadline_s):
+                await self.until(lambda: self.is_idle)
+            await self._bus.flush()
 
     async def drain(self, channels: tuple[str, ...], deadline_s: float) -> None:
         """Unsubscribe from these channels. Messages that have already arrived are still delivered."""

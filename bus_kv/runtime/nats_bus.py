@@ -148,7 +148,11 @@ class Subscription:
 
 
 class NatsBus:
-    """A NATS connection that reconnects until it is closed."""
+    """A NATS connection that reconnects until it is closed.
+
+    A message arrives at most once, and is lost without notice while the connection is down. Subscriptions outlive a
+    reconnect, and `on_restored` is called after it. Callbacks run on the event loop and must not block.
+    """
 
     def __init__(
         self, options: ConnectOptions, on_restored: Callable[[], None] | None = None, *, sends_replies: bool = True
@@ -156,7 +160,7 @@ class NatsBus:
         """Only a connection that never replies accepts messages with any reply subject, such as JetStream's."""
         self._options = options
         self._root = f"{options.root}.".lower().encode() if sends_replies else b""
-        self._on_restored = on_restored or (lambda: None)
+        self.on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
         self._rights = Rights(options.user_label, self._inbox, options.root)
         self._on_response: Callable[[Responded], object] = lambda _: None
@@ -247,7 +251,7 @@ class NatsBus:
     async def _on_reconnected(self) -> None:
         log.warning("NATS: connected again")
         self.on_max_payload(self.max_payload_bytes)
-        self._on_restored()
+        self.on_restored()
 
     async def _on_closed(self) -> None:
         """Open a new connection, because nats-py does not reconnect after a fatal `-ERR`."""

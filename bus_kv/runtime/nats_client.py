@@ -156,7 +156,7 @@ class NatsClient(Client):
     # ---- what nats-py offers no method for ----
 
     @property
-    def server_info(self) -> dict[str, Any]:
+    def server_info(self) -> dict[str, object]:
         return self._server_info
 
     def set_max_payload(self, limit_bytes: int) -> None:

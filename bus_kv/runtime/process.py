@@ -1,14 +1,16 @@
-"""Code shared by the node and coordinator programs: signals, exit codes, options and garbage collection."""
+"""Code shared by the node and coordinator programs: signals, exit codes, main loop, options, garbage collection."""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import gc
 import logging
+import os
 import signal
 import sys
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
@@ -18,11 +20,12 @@ from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.format import UnusableFormat, check_document
 from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions, server_option
 from bus_kv.runtime.nats_bus import BusError, BusUnreachable
+from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Coroutine, Mapping
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
+    from bus_kv.runtime.driver import Driver
     from bus_kv.runtime.nats_bus import MapStore
 
 log = logging.getLogger("bus_kv.process")
@@ -95,6 +98,34 @@ async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event)
     return False
 
 
+async def run_server(
+    driver: Driver,
+    stop: asyncio.Event,
+    leave: Callable[[], Awaitable[None]],
+    *chores: Coroutine[None, None, None],
+    leaves_after_failure: bool = False,
+) -> None:
+    """Run the driver and the chores until `stop` is set or the machine halts. Then run the driver during `leave`.
+
+    Raises ProcessError if the machine has halted with an error.
+    """
+    turns = asyncio.create_task(driver.run())
+    stopping = asyncio.create_task(stop.wait())
+    tasks = [asyncio.create_task(chore) for chore in chores]
+    await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
+    for task in (stopping, *tasks):
+        task.cancel()
+    halt = turns.result() if turns.done() else None
+    if halt is None or not halt.exit_code or leaves_after_failure:
+        if halt is not None:
+            driver.halt = None
+            turns = asyncio.create_task(driver.run())
+        await leave()
+        turns.cancel()
+    if halt is not None and halt.exit_code:
+        raise ProcessError(halt.message)
+
+
 async def check_cluster_format(store: MapStore, known_version: int = 0) -> dict[str, Any] | None:
     """Return the stored map's document. Raise UnusableFormat if this process cannot use the cluster's format.
 
@@ -116,6 +147,24 @@ def _fail(error: Exception | str, code: int) -> int:
 # ---- options of both server programs ----
 
 
+@dataclass(frozen=True, slots=True)
+class ServerOptions:
+    id: str
+    connection: ConnectOptions
+    knobs: Knobs
+    metrics_port: int | None
+    """Port of the Prometheus endpoint."""
+
+    @classmethod
+    def of(cls, role: str, arguments: argparse.Namespace) -> ServerOptions:
+        """Combine the flags with the environment and --config. Raises ConnectionConfigError and ProcessError."""
+        connection = connection_of(arguments, os.environ, f"bus_kv {role} {arguments.id}")
+        port = server_option("metrics_port", config=arguments.config, env=os.environ, flag=arguments.metrics_port)
+        if port is not None and not (str(port).isdecimal() and 0 < int(str(port)) < 1 << 16):
+            raise ConnectionConfigError(f"metrics_port: must be a port, 1 to 65535, not {port!r}")
+        return cls(arguments.id, connection, parse_knobs(arguments.knob), None if port is None else int(str(port)))
+
+
 def add_connection(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("connection (also BUS_KV_* in the environment, or --config)")
     group.add_argument("--config", type=Path, help="TOML file with these options")
@@ -123,7 +172,13 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
         group.add_argument(f"--{option.replace('_', '-')}", help=text)
 
 
-def add_server_options(parser: argparse.ArgumentParser) -> None:
+def server_parser(
+    role: str, add_own: Callable[[argparse.ArgumentParser], None] = lambda _: None
+) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog=f"bus-kv serve {role}", description=f"Run one {role}.")
+    parser.add_argument("--id", required=True, help=f"name of the {role}, unique in the cluster")
+    add_own(parser)
+    add_connection(parser)
     parser.add_argument(
         "--metrics-port",
         help="HTTP port for /metrics, /livez and /readyz (default none; also BUS_KV_METRICS_PORT, or --config)",
@@ -135,17 +190,15 @@ def add_server_options(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=VALUE",
         help="a setting from bus_kv/knobs.py, for example heartbeat_interval_s=1",
     )
+    return parser
 
 
-def metrics_port_of(arguments: argparse.Namespace, env: Mapping[str, str]) -> int | None:
-    """Raises ConnectionConfigError."""
-    flag = arguments.metrics_port
-    port = server_option("metrics_port", config=arguments.config, env=env, flag=flag)
-    if port is None:
-        return None
-    if not str(port).isdecimal() or not 0 < int(str(port)) < 1 << 16:
-        raise ConnectionConfigError(f"metrics_port: must be a port, 1 to 65535, not {port!r}")
-    return int(str(port))
+def parse_server_arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
+    """Parse the command line, or exit with USAGE."""
+    arguments = parser.parse_args()
+    if not is_id(arguments.id):
+        parser.exit(USAGE, "bus-kv: --id must have 1 to 64 letters, digits, '-' and '_'\n")
+    return arguments
 
 
 def connection_of(arguments: argparse.Namespace, env: Mapping[str, str], name: str) -> ConnectOptions:
@@ -154,21 +207,21 @@ def connection_of(arguments: argparse.Namespace, env: Mapping[str, str], name: s
     return replace(ConnectOptions.load(config=arguments.config, env=env, flags=flags), name=name)
 
 
-def knobs_of(arguments: argparse.Namespace) -> Knobs:
-    """Return the settings given with `--knob`. Raises ValueError with a message for the operator."""
+def parse_knobs(texts: list[str]) -> Knobs:
+    """Return the settings given with `--knob`. Raises ProcessError."""
     types: dict[str, type] = {field.name: type(field.default) for field in fields(Knobs)}
     changes: dict[str, Any] = {}
-    for text in arguments.knob:
+    for text in texts:
         name, _, value = text.partition("=")
         if name not in types:
-            raise ValueError(f"there is no knob {name!r}; see bus_kv/knobs.py")
+            raise ProcessError(f"there is no knob {name!r}; see bus_kv/knobs.py")
         try:
             number = changes[name] = float(value) if types[name] is float else int(value)
         except ValueError:
-            raise ValueError(f"knob {name} takes a number, not {value!r}") from None
+            raise ProcessError(f"knob {name} takes a number, not {value!r}") from None
         is_switched_off = types[name] is bool and number == 0
         if not (0 < number < float("inf") or is_switched_off):
-            raise ValueError(f"knob {name} must be greater than 0, not {value}")
+            raise ProcessError(f"knob {name} must be greater than 0, not {value}")
     return Knobs(**changes)
 
 
@@ -181,7 +234,7 @@ GC_OLDER_EVERY = 16
 """One in this many collections includes the middle generation."""
 
 
-class Collector:
+class GarbageCollector:
     """Collects the young generation every few milliseconds, after a turn.
 
     Python starts a collection when allocations exceed deallocations by a threshold. A node frees about one record for

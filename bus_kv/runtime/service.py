@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.counters import Endpoint
 from bus_kv.protocol.codec import encode_json
@@ -44,7 +44,7 @@ class Service:
     def _reply(self, verb: str, message: Message) -> None:
         info = self._info
         version = info.version.replace(".dev", "-dev")  # NATS tools accept only SemVer
-        reply: dict[str, Any] = {
+        reply: dict[str, object] = {
             "type": f"io.nats.micro.v1.{verb.lower()}_response",
             "name": info.name,
             "id": info.id,
@@ -65,7 +65,7 @@ class Service:
             self._bus.queue(message.reply, encode_json(reply))
             self._bus.write()
 
-    def _statistics(self, endpoint: str) -> dict[str, Any]:
+    def _statistics(self, endpoint: str) -> dict[str, object]:
         counters = self._counters().get(endpoint, Endpoint())
         return {
             "num_requests": counters.requests,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import secrets
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from bus_kv.protocol.shard_map import GROUPS_MAX
-from bus_kv.runtime.process import FAILED, OK, knobs_of
+from bus_kv.runtime.process import FAILED, OK, ProcessError, parse_knobs
 from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, stop_on_sigterm
 from tests.chaos.cycles import elle_lines
@@ -127,8 +126,8 @@ async def chaos(
 
 def _knobs(texts: list[str]) -> dict[str, float]:
     try:
-        knobs = knobs_of(argparse.Namespace(knob=texts))
-    except ValueError as error:
+        knobs = parse_knobs(texts)
+    except ProcessError as error:
         raise UsageError(str(error)) from None
     return {name: getattr(knobs, name) for name in (text.partition("=")[0] for text in texts)}
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from bus_kv.runtime import process
-from bus_kv.runtime.process import GC_INTERVAL_NS, GC_OLDER_EVERY, Collector
+from bus_kv.runtime.process import GC_INTERVAL_NS, GC_OLDER_EVERY, GarbageCollector
 
 
 class Cycle:
@@ -34,7 +34,7 @@ def dropped() -> "weakref.ref[Cycle]":
 
 
 def test_garbage_is_collected_at_most_once_per_interval(clock: Clock):
-    collector = Collector()
+    collector = GarbageCollector()
     first = dropped()
     collector.after_turn()
     assert first() is None
@@ -48,7 +48,7 @@ def test_garbage_is_collected_at_most_once_per_interval(clock: Clock):
 
 
 def test_the_middle_generation_is_collected_too(clock: Clock):
-    collector = Collector()
+    collector = GarbageCollector()
     held = Cycle()
     reference = weakref.ref(held)
     collector.after_turn()
@@ -63,5 +63,5 @@ def test_a_record_is_tracked_until_its_first_collection(clock: Clock):
     value = b"value"
     record = (value, 3, 7 + len(value), None)
     assert gc.is_tracked(record)
-    Collector().after_turn()
+    GarbageCollector().after_turn()
     assert not gc.is_tracked(record)
