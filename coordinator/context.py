@@ -57,10 +57,7 @@ class Context:
             request=partial(self._ask_with_timeout, with_refusal=True),
             clocks=Clocks(knobs.clock_skew_max_ms),
             loads=Loads(knobs.load_window_s),
-            dedup_window_ms=knobs.dedup_window_ms,
-            balance_bytes_min=knobs.balance_bytes_min,
-            balance_load_min=knobs.balance_load_min,
-            restart_wait_ns=int(knobs.restart_wait_s * SECOND_NS),
+            knobs=knobs,
         )
         self.effects: list[Effect] = []
         self.timers: Timers[Callable[[], None]] = Timers()

@@ -220,7 +220,7 @@ class CoordinatorMachine:
         context, view = self._context, self._view
         if not self.lease.active:
             if self.map is not None:
-                view.remember(self.map)  # the store may lose it before all nodes have it
+                view.memory.remember(self.map)  # the store may lose it before all nodes have it
             context.map, self._wanted, self._store_pending = None, None, 0
             self._takeovers.attempts.clear()
             context.timers.stop("store")
@@ -278,10 +278,9 @@ class CoordinatorMachine:
         is_own_write = self._wanted is not None and self._wanted.writer == map.writer
         old, context.map, self._wanted = context.map, map, None
         if old is not None and old.map_version > map.map_version:
-            view.remember(old)  # the store has lost data (R10)
-        view.set_cluster(map)
-        settings = self._detector.settings = settings_of(map, self.knobs)
-        view.auto_failover, view.auto_balance = settings.auto_failover, settings.auto_balance
+            view.memory.remember(old)  # the store has lost data (R10)
+        view.memory.set_cluster(map)
+        view.settings = self._detector.settings = settings_of(map, self.knobs)
         if old is None or old.map_version != map.map_version:
             context.timers.start("ask_nodes", now_ns, self._poll_nodes)
             self._reporter.publish(self.operations.on_map(map, view, now_ns))
@@ -349,7 +348,7 @@ class CoordinatorMachine:
         if "ask_nodes" not in context.timers:
             context.timers.start("ask_nodes", now_ns, self._poll_nodes)
         waited_ns = now_ns - self._monitor.first_heartbeat_ns
-        self._view.layout_due = waited_ns >= int(self.knobs.layout_wait_s * SECOND_NS)
+        self._view.work.layout_due = waited_ns >= int(self.knobs.layout_wait_s * SECOND_NS)
         # The compare-and-set of a dead coordinator may succeed late, and is then not announced.
         context.map_is_stale |= now_ns - self._store_replied_ns >= interval_ns
         if self.map is not None:
@@ -358,7 +357,7 @@ class CoordinatorMachine:
         self.set_max_payload(self._coordinators.max_payload_bytes)
         self._balancer.on_tick(self.map, now_ns)
         below = groups_below_floor(self.map, self._view) if self.map else []
-        self._view.delays.observe("below floor", below, self.knobs.refill_wait_s)
+        self._view.work.delays.observe("below floor", below, self.knobs.refill_wait_s)
         self._coordinators.on_tick()
 
     def _poll_nodes(self) -> None:
@@ -411,7 +410,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
     map = _with_roles(old, view, nonce)
     if not old.keyspaces and map is old:
         map = first_layout(old, view, knobs, nonce)
-    for change in [*view.changes.values()] if old.keyspaces else ():
+    for change in [*view.requests.changes.values()] if old.keyspaces else ():
         map = change(map, view, nonce)
         if _identities(old) - _identities(map):
             break  # a stopped group was deleted: reply to that before its ranges are reused
@@ -434,7 +433,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
             assert before.primary == group.primary, "R7: an epoch has one primary"
             assert before.members == group.members, "members change only with the epoch"
         else:
-            assert max(old.last_epoch, view.epoch_floor) < group.epoch <= map.last_epoch, "I1"
+            assert max(old.last_epoch, view.attempts.epoch_floor) < group.epoch <= map.last_epoch, "I1"
             assert group.state is GroupState.RECOVERING, "I3: an epoch opens before it serves"
     # The id comes with the first group. An earlier map has no data, and must not displace a lost one (R10).
     writer = nonce()
@@ -452,7 +451,7 @@ def _with_roles(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> S
     if groups == old.groups:
         requested = {
             id: replace(groups[id], move=move)
-            for id, move in sorted(view.moves.items())
+            for id, move in sorted(view.requests.moves.items())
             if id in groups and groups[id].move != move
         }
         groups |= requested or ended_moves(map, view)
@@ -471,7 +470,7 @@ def _next_nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
             continue  # it was removed or never joined
         state = NodeState.DOWN if id in view.down else NodeState.UP
         was_drained = known is not None and known.state in (NodeState.DRAINING, NodeState.DRAINED)
-        if view.drains.get(id, was_drained):
+        if view.requests.drains.get(id, was_drained):
             state = NodeState.DRAINING if id in used else NodeState.DRAINED
         ahead_ms = view.clocks.off.get(id, 0)
         if known is not None and known.clock_ahead_ms and ahead_ms:

@@ -1,6 +1,7 @@
 """A coordinator's in-memory knowledge of the cluster. Together with the map, it is the input of `next_map`.
 
-None of it is persistent. A new coordinator rebuilds it from heartbeats and replies.
+`ClusterView`, at the end, joins the parts. None of it is persistent. A new coordinator rebuilds it from heartbeats and
+replies.
 """
 
 from __future__ import annotations
@@ -10,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.shard_map import GroupState, are_different_clusters
+from bus_kv.protocol.shard_map import GroupState, ShardMap, are_different_clusters, settings_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, ReplicaReport, Run
     from bus_kv.protocol.ranges import HandOver, Ranges
-    from bus_kv.protocol.shard_map import Group, Member, Shard, ShardMap
+    from bus_kv.protocol.shard_map import Group, Member, Settings, Shard
 
     Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
     """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
@@ -182,8 +183,8 @@ class Confirmed(NamedTuple):
 
 
 @dataclass(slots=True)
-class ClusterView:
-    """Heartbeats, node health, work in progress, and pending operator requests."""
+class Observations:
+    """What heartbeats and probes have shown. groups/detector.py keeps it current."""
 
     beats: dict[str, Heartbeat] = field(default_factory=dict)
     """Newest heartbeat of every node."""
@@ -193,10 +194,10 @@ class ClusterView:
     """The heartbeats of the running coordinators. This coordinator comes first."""
     knows_coordinators: bool = False
     """Whether this coordinator has listened long enough to know all others."""
-    down: set[str] = field(default_factory=set)
-    """Nodes that the detector has declared down."""
     store_failures: dict[str, str] = field(default_factory=dict)
     """Key in the store -> why its last use has failed."""
+    down: set[str] = field(default_factory=set)
+    """Nodes that the detector has declared down."""
     on_probation: set[str] = field(default_factory=set)
     """Nodes that were down recently. Other nodes are preferred as primaries."""
     full: set[str] = field(default_factory=set)
@@ -208,95 +209,12 @@ class ClusterView:
     down_at_ns: Callable[[str], int] = lambda _: 0
     """Time at which a node was last declared down."""
     downtime_ns: Callable[[str], int] = lambda _: 0
-    ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
-    """Sends a query to a node. The callback gets the reply, or None after a refusal or a timeout."""
-    request: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
-    """Like `ask`, but the callback gets a refusal too."""
-    now_ms: int = 0
-    """The median time of all clocks."""
-    dedup_window_ms: int = Knobs().dedup_window_ms
     since_ns: dict[str, int] = field(default_factory=dict)
     """Group -> when this coordinator saw its epoch begin."""
+    now_ms: int = 0
+    """The median time of all clocks."""
     clocks: Clocks = field(default_factory=Clocks)
     loads: Loads = field(default_factory=lambda: Loads(Knobs().load_window_s))
-    balance_bytes_min: int = Knobs().balance_bytes_min
-    balance_load_min: int = Knobs().balance_load_min
-    restart_wait_ns: int = int(Knobs().restart_wait_s * SECOND_NS)
-    auto_failover: bool = True
-    auto_balance: bool = True
-    is_balancing: bool = False
-    """Whether an operator's `rebalance` is still in progress."""
-    delays: Delays = field(default_factory=Delays)
-    has_room: bool = True
-    """Whether the map is small enough for automatic splits."""
-    balanced_version: int | None = None
-    """The map version that the last tick found balanced. Heartbeats do not rerun the planners for it."""
-    layout_due: bool = False
-    """Whether a new cluster has waited long enough for more nodes."""
-    opened: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """Group -> attempt of this coordinator whose opening entry is durable."""
-    confirmed: dict[str, Confirmed] = field(default_factory=dict)
-    """Group -> its last confirmation."""
-    hand_overs: dict[tuple[Any, ...], HandOverProgress] = field(default_factory=dict)
-    """The hand-overs that this coordinator is driving, by `hand_over_key`."""
-    not_to_replace: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """Group -> attempt that this coordinator is driving."""
-    epoch_floor: int = 0
-    """The greatest promise that a replica has reported in a refusal. New epochs are greater (I1)."""
-    lost_from_map: set[str] = field(default_factory=set)
-    """Groups whose replicas know more than the map. They are not changed until the map is restored (R10)."""
-    log_gaps: set[str] = field(default_factory=set)
-    """Groups whose chosen primary could not fetch the newest log. The holder of that log must be the primary."""
-    requested_failovers: set[str] = field(default_factory=set)
-    """Groups for which an operator has requested a failover."""
-    transfers: dict[str, str] = field(default_factory=dict)
-    """Group -> member that an operator wants as its primary."""
-    changes: dict[tuple[str, str], Change] = field(default_factory=dict)
-    """(verb, object) -> pending change of the map."""
-    moves: dict[str, tuple[str, str]] = field(default_factory=dict)
-    """Group -> (from, to) of a replica move that an operator has requested."""
-    drains: dict[str, bool] = field(default_factory=dict)
-    """Node -> True for a pending `drain`, False for a pending `undrain`."""
-    cluster: str = ""
-    """The id in the last stored map that had one. It outlasts a loss of the map."""
-    restoring: bool = False
-    """Whether an operator has requested `restore`."""
-    newest: ShardMap | None = None
-    """The newest map that a node has reported, or that this coordinator read before the store lost it."""
-    records: dict[str, Group] = field(default_factory=dict)
-    """Group -> the newest ACTIVE record that a replica has reported."""
-
-    def is_behind(self, map: ShardMap) -> bool:
-        """Return whether a node has seen a newer map, or a replica knows more than this map (R10)."""
-        versions = [beat.map_version for beat in self.beats.values()]
-        return max(versions, default=0) > map.map_version or bool(self.lost_from_map)
-
-    def hand_over(self, group: str, map: ShardMap) -> HandOverProgress | None:
-        """Return the progress of the hand-over in which a group is the giver or the taker."""
-        return self.hand_overs.get(hand_over_key(map.moving[group][0], map)) if group in map.moving else None
-
-    def remember(self, map: ShardMap) -> None:
-        """Keep this map for a restore if it is the newest so far (R10)."""
-        if self.newest is None or map.map_version > self.newest.map_version:
-            self.newest = map
-
-    def is_foreign(self, cluster: str) -> bool:
-        """Return whether this is the id of another cluster (I7)."""
-        return are_different_clusters(self.cluster, cluster)
-
-    def set_cluster(self, map: ShardMap) -> None:
-        """Take the id of a stored map, and drop what was collected to restore another cluster's map."""
-        self.cluster = map.cluster or self.cluster
-        if self.newest and self.is_foreign(self.newest.cluster):
-            self.newest = None
-            self.lost_from_map.clear()
-            self.records.clear()
-
-    @property
-    def has_several_clusters(self) -> bool:
-        """Whether nodes of different clusters were heard while no stored map said which one is right."""
-        ids = {beat.cluster for beat in self.beats.values()}
-        return len({*ids, self.newest.cluster if self.newest else ""} - {""}) > 1
 
     def is_up(self, member: Member) -> bool:
         """Return whether the member's node is up with the same disk."""
@@ -331,6 +249,116 @@ class ClusterView:
     def primary_report(self, group: Group) -> ReplicaReport | None:
         primary = group.member(group.primary)
         return self.report(group.id, primary) if primary else None
+
+
+@dataclass(slots=True)
+class OperatorRequests:
+    """What operators have asked for and the map does not show yet. admin/verbs.py adds and withdraws requests."""
+
+    changes: dict[tuple[str, str], Change] = field(default_factory=dict)
+    """(verb, object) -> pending change of the map. The balancer adds its splits and merges here too."""
+    failovers: set[str] = field(default_factory=set)
+    """Groups that should get another primary."""
+    transfers: dict[str, str] = field(default_factory=dict)
+    """Group -> the member that should be its primary."""
+    moves: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """Group -> (from, to) of a replica move."""
+    drains: dict[str, bool] = field(default_factory=dict)
+    """Node -> True for `drain`, False for `undrain`."""
+    rebalance: bool = False
+    restore: bool = False
+
+
+@dataclass(slots=True)
+class Attempts:
+    """How this coordinator's attempts to open an epoch stand. Only groups/failover.py changes it."""
+
+    opened: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """Group -> the attempt whose opening entry is durable."""
+    driven: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """Group -> the attempt that has not timed out, or that pauses after a refusal. It is not replaced yet."""
+    log_gaps: set[str] = field(default_factory=set)
+    """Groups whose chosen primary could not fetch the newest log. The holder of that log must be the primary."""
+    epoch_floor: int = 0
+    """The greatest promise that a replica has reported in a refusal. New epochs are greater (I1)."""
+
+
+@dataclass(slots=True)
+class Work:
+    """How the changes of shards stand. shards/ and balance/ keep it."""
+
+    confirmed: dict[str, Confirmed] = field(default_factory=dict)
+    """Group -> its last confirmation."""
+    hand_overs: dict[tuple[Any, ...], HandOverProgress] = field(default_factory=dict)
+    """The hand-overs that this coordinator is driving, by `hand_over_key`."""
+    delays: Delays = field(default_factory=Delays)
+    has_room: bool = True
+    """Whether the map is small enough for automatic splits."""
+    balanced_version: int | None = None
+    """The map version that the last tick found balanced. Heartbeats do not rerun the planners for it."""
+    layout_due: bool = False
+    """Whether a new cluster has waited long enough for more nodes."""
+
+    def hand_over(self, group: str, map: ShardMap) -> HandOverProgress | None:
+        """Return the progress of the hand-over in which a group is the giver or the taker."""
+        return self.hand_overs.get(hand_over_key(map.moving[group][0], map)) if group in map.moving else None
+
+
+@dataclass(slots=True)
+class MapMemory:
+    """What is known of the map apart from the store, in case the store loses it (R10). admin/recovery.py uses it."""
+
+    cluster: str = ""
+    """The id in the last stored map that had one."""
+    newest: ShardMap | None = None
+    """The newest map that a node has reported, or that this coordinator read before the store lost it."""
+    records: dict[str, Group] = field(default_factory=dict)
+    """Group -> the newest ACTIVE record that a replica has reported."""
+    lost_groups: set[str] = field(default_factory=set)
+    """Groups whose replicas know more than the map. They are not changed until the map is restored."""
+
+    def remember(self, map: ShardMap) -> None:
+        """Keep this map for a restore if it is the newest so far."""
+        if self.newest is None or map.map_version > self.newest.map_version:
+            self.newest = map
+
+    def is_foreign(self, cluster: str) -> bool:
+        """Return whether this is the id of another cluster, whose nodes a coordinator ignores (I7)."""
+        return are_different_clusters(self.cluster, cluster)
+
+    def set_cluster(self, map: ShardMap) -> None:
+        """Take the id of a stored map, and drop what was collected to restore another cluster's map."""
+        self.cluster = map.cluster or self.cluster
+        if self.newest and self.is_foreign(self.newest.cluster):
+            self.newest = None
+            self.lost_groups.clear()
+            self.records.clear()
+
+
+@dataclass(slots=True)
+class ClusterView(Observations):
+    """The observations, and beside them what is requested and what is in progress. It is data: it sends nothing."""
+
+    knobs: Knobs = field(default_factory=Knobs)
+    settings: Settings = field(default_factory=lambda: settings_of(ShardMap(), Knobs()))
+    """Those of the stored map."""
+    requests: OperatorRequests = field(default_factory=OperatorRequests)
+    attempts: Attempts = field(default_factory=Attempts)
+    work: Work = field(default_factory=Work)
+    memory: MapMemory = field(default_factory=MapMemory)
+    ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
+    request: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
+
+    def is_behind(self, map: ShardMap) -> bool:
+        """Return whether a node has seen a newer map, or a replica knows more than this map (R10)."""
+        versions = [beat.map_version for beat in self.beats.values()]
+        return max(versions, default=0) > map.map_version or bool(self.memory.lost_groups)
+
+    @property
+    def has_several_clusters(self) -> bool:
+        """Whether nodes of different clusters were heard while no stored map said which one is right."""
+        ids, newest = {beat.cluster for beat in self.beats.values()}, self.memory.newest
+        return len({*ids, newest.cluster if newest else ""} - {""}) > 1
 
     def ask_for_middle(
         self, shard: Shard, by_load: bool, map: ShardMap, on_reply: Callable[[dict[str, Any] | None], None]

@@ -194,7 +194,7 @@ def _outcome(operation: Operation, map: ShardMap, view: ClusterView) -> str:
     if is_done.get(operation["kind"]):
         return "done"
     is_undrained = operation["kind"] == "drain" and node is not None
-    return "cancelled" if is_undrained or ("cancel", id) in view.changes else "given_up"
+    return "cancelled" if is_undrained or ("cancel", id) in view.requests.changes else "given_up"
 
 
 def _is_timeline(timeline: dict[str, Any]) -> bool:
@@ -306,7 +306,7 @@ class Reporter:
         view, primary = self._view, old.member(old.primary)
         if new.recovered > old.recovered:
             return "forced: an operator declared the other disks lost", None
-        if old.id in view.requested_failovers:
+        if old.id in view.requests.failovers:
             return "requested by an operator", None
         if old.primary in view.down and outage is not None:
             return outage.cause, outage

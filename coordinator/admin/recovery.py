@@ -48,7 +48,7 @@ DOWN_S = 60
 def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
     """Request every node's newest map and heartbeat, if the store is empty or an operator wants a restore."""
     view, map = context.view, context.map
-    if view.restoring or (map and not map.map_version and view.is_behind(map)):
+    if view.requests.restore or (map and not map.map_version and view.is_behind(map)):
         for node in sorted(view.beats):
             context.ask(node, {"type": "remembered"}, partial(_on_remembered, context, node))
             poll(node)
@@ -62,14 +62,14 @@ def _on_remembered(context: Context, node: str, reply: dict[str, Any]) -> None:
         map = from_document(reply["map"])
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise MalformedRequest(f"map is not a shard map: {error!r}") from None
-    if view.is_foreign(map.cluster):
+    if view.memory.is_foreign(map.cluster):
         context.emit(*context.dropped.note_foreign(node))
         return
     for record in [checked_group(record) for record in reply["records"]]:
-        known = view.records.get(record.id)
+        known = view.memory.records.get(record.id)
         if record.state is GroupState.ACTIVE and (not known or record.epoch > known.epoch):
-            view.records[record.id] = record
-    view.remember(map)
+            view.memory.records[record.id] = record
+    view.memory.remember(map)
 
 
 def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
@@ -77,12 +77,12 @@ def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
 
     That needs an operator's request, unless the store is empty and the replicas confirm that the map is current.
     """
-    newest = view.newest
+    newest = view.memory.newest
     versions = [b.map_version for id, b in view.beats.items() if id not in view.down]
     if newest is None or newest.map_version < max(versions, default=0) or view.has_several_clusters:
         return None
-    is_lost = not old.map_version and (view.layout_due or newest.nodes.keys() <= view.beats.keys())
-    return newest if view.restoring or (is_lost and _is_confirmed_latest(newest, view)) else None
+    is_lost = not old.map_version and (view.work.layout_due or newest.nodes.keys() <= view.beats.keys())
+    return newest if view.requests.restore or (is_lost and _is_confirmed_latest(newest, view)) else None
 
 
 def restored_map(old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
@@ -93,7 +93,9 @@ def restored_map(old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Call
     """
     versions = [old.map_version, newest.map_version, *(b.map_version for b in view.beats.values())]
     reports = [report for _, beat in sorted(view.beats.items()) for report in beat.groups]
-    last_epoch = EPOCHS_SKIPPED + max(old.last_epoch, newest.last_epoch, view.epoch_floor, *[r.epoch for r in reports])
+    last_epoch = EPOCHS_SKIPPED + max(
+        old.last_epoch, newest.last_epoch, view.attempts.epoch_floor, *[r.epoch for r in reports]
+    )
     after, lost = newest.lost_epochs
     lost_epochs = (after if lost else newest.last_epoch, last_epoch)
     groups = _remembered(newest, view)
@@ -139,7 +141,7 @@ def _may_have_served(group: Group, view: ClusterView) -> bool:
 def _remembered(newest: ShardMap, view: ClusterView) -> dict[str, Group]:
     """Return the groups of the map, updated with the newer ACTIVE records that replicas have reported."""
     groups = dict(newest.groups)
-    for id, record in sorted(view.records.items()):
+    for id, record in sorted(view.memory.records.items()):
         if not newest.has_deleted(id, record.epoch) and (id not in groups or record.epoch > groups[id].served_epoch):
             groups[id] = record
     return groups
@@ -170,16 +172,16 @@ def _is_confirmed_latest(newest: ShardMap, view: ClusterView) -> bool:
 
 def finish_restore(context: Context, old: ShardMap, new: ShardMap) -> None:
     """Drop the collected maps once this coordinator has written a newer one."""
-    view, newest = context.view, context.view.newest
+    view, newest = context.view, context.view.memory.newest
     if newest is None or new.map_version <= newest.map_version:
         return
     if old.map_version < newest.map_version:
         what = f"had version {old.map_version}" if old.map_version else "had lost it"
         text = f"the shard map is restored from version {newest.map_version}: its store {what}"
         context.emit(Warn(text))
-    view.restoring, view.newest = False, None
-    view.lost_from_map.clear()
-    view.records.clear()
+    view.requests.restore, view.memory.newest = False, None
+    view.memory.lost_groups.clear()
+    view.memory.records.clear()
 
 
 # ---- adopt the ranges of the logs ----

@@ -196,7 +196,7 @@ class Admin:
             "upgrade": self._upgrade,
         }
         check = begin[verb](fields, map)
-        self._view.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
+        self._view.work.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
         return check
 
     def check(self, map: ShardMap | None, now_ns: int) -> None:
@@ -243,9 +243,9 @@ class Admin:
                 return old
             return new
 
-        while (verb, about) in self._view.changes:
+        while (verb, about) in self._view.requests.changes:
             about += "+"  # keep concurrent requests about the same object apart
-        self._want(self._view.changes, (verb, about), checked)
+        self._want(self._view.requests.changes, (verb, about), checked)
         return lambda map: refusals[0] if refusals else check(map)
 
     # ---- one method per verb ----
@@ -259,8 +259,8 @@ class Admin:
             raise ShardUnavailable(
                 f"group {group.id} has no other member to take over: {remedy}, and wait until it has one"
             )
-        self._view.requested_failovers.add(group.id)
-        self._cleanups.append(partial(self._view.requested_failovers.discard, group.id))
+        self._view.requests.failovers.add(group.id)
+        self._cleanups.append(partial(self._view.requests.failovers.discard, group.id))
         return partial(
             _served, fields["shard"], group.id, lambda new: new.epoch > group.epoch and new.primary != group.primary
         )
@@ -268,7 +268,7 @@ class Admin:
     def _transfer(self, fields: dict[str, Any], map: ShardMap) -> Check:
         group = named_group(fields, map)
         to = named_member(fields, "to", group)
-        self._want(self._view.transfers, group.id, to)
+        self._want(self._view.requests.transfers, group.id, to)
         return partial(_served, fields["shard"], group.id, lambda new: new.primary == to)
 
     def _move_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
@@ -294,7 +294,7 @@ class Admin:
                 f"to: {move[1]!r} must be a node that is up and not a member of group {group.id}; see "
                 "`bus-kv nodes list`"
             )
-        self._want(self._view.moves, group.id, (move[0], target.id))
+        self._want(self._view.requests.moves, group.id, (move[0], target.id))
 
         def check(map: ShardMap) -> dict[str, Any] | None:
             now = map.groups.get(group.id)
@@ -371,7 +371,7 @@ class Admin:
         return self._want_drained(named_node(fields, map), False)
 
     def _want_drained(self, node: str, is_wanted: bool) -> Check:
-        self._want(self._view.drains, node, is_wanted)
+        self._want(self._view.requests.drains, node, is_wanted)
 
         def check(map: ShardMap) -> dict[str, Any] | None:
             named_node({"node": node}, map)  # raises if the node was removed
@@ -385,10 +385,10 @@ class Admin:
     def _rebalance(self, fields: dict[str, Any], map: ShardMap) -> Check:
         is_dry = flag_field(fields, "dry_run")
         # A waiting client repeats this request often and does not need the whole plan each time.
-        is_repeated = self._view.is_balancing and not is_dry
+        is_repeated = self._view.requests.rebalance and not is_dry
         plan = rebalance_plan(map, self._view, 1) if is_repeated else rebalance_plan(map, self._view)
         if not is_dry:
-            self._view.is_balancing, self._view.balanced_version = bool(plan["steps"]), None
+            self._view.requests.rebalance, self._view.work.balanced_version = bool(plan["steps"]), None
         return lambda _: plan
 
     def _remove_node(self, fields: dict[str, Any], map: ShardMap) -> Check:
@@ -572,7 +572,7 @@ class Admin:
                 "the nodes belong to different clusters: stop those of the wrong one, then restart "
                 f"all coordinators ({ids})"
             )
-        self._view.restoring = True
+        self._view.requests.restore = True
         self._cleanups.append(partial(setattr, self._view, "restoring", False))
         return lambda new: {"map_version": new.map_version} if not self._view.is_behind(new) else None
 

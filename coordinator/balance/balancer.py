@@ -100,7 +100,7 @@ NAMED_MAX = 20
 
 def next_steps(map: ShardMap, view: ClusterView, *, duties_only: bool = False) -> list[Step]:
     """Return the steps of the first planner that has any."""
-    is_enabled = view.auto_balance or view.is_balancing
+    is_enabled = view.settings.auto_balance or view.requests.rebalance
     is_free = is_enabled and not duties_only and is_at_rest(map, view)
     for planner in (*DUTIES, *PLANNERS) if is_free else DUTIES:
         if steps := planner(map, view):
@@ -116,9 +116,9 @@ def is_at_rest(map: ShardMap, view: ClusterView) -> bool:
 
 def with_balance(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Record the next steps in the map."""
-    if view.lost_from_map:
+    if view.memory.lost_groups:
         return map
-    for step in next_steps(map, view, duties_only=view.balanced_version == map.map_version):
+    for step in next_steps(map, view, duties_only=view.work.balanced_version == map.map_version):
         map = with_step(step, map, view, nonce)
     return map
 
@@ -158,23 +158,23 @@ class AutoBalancer:
     def on_tick(self, map: ShardMap | None, now_ns: int) -> None:
         """Update the delays and start splits and merges. Runs about once a second; `map` is None on a standby."""
         view = self._view
-        view.changes.pop(_CHANGE, None)
+        view.requests.changes.pop(_CHANGE, None)
         if map is None:
-            view.delays, self._splits, self._merges = Delays(), {}, []
-        view.delays.on_tick(now_ns)
+            view.work.delays, self._splits, self._merges = Delays(), {}, []
+        view.work.delays.on_tick(now_ns)
         if map is None or view.is_behind(map):
             return
         settings = settings_of(map, self._knobs)
         self._end_splits(map)
         # Load that was measured before a move does not predict the load after it.
         busy = strained_groups(map, view) if is_at_rest(map, view) else []
-        view.delays.observe("busy group", busy, self._knobs.split_load_s)
-        view.delays.observe("spare group", spare_groups(map, view), self._knobs.tidy_after_s)
-        view.has_room = _bytes_of(map) < self.max_payload_bytes // 2
+        view.work.delays.observe("busy group", busy, self._knobs.split_load_s)
+        view.work.delays.observe("spare group", spare_groups(map, view), self._knobs.tidy_after_s)
+        view.work.has_room = _bytes_of(map) < self.max_payload_bytes // 2
         steps = next_steps(map, view)
         is_balanced = not steps and is_at_rest(map, view)
-        view.balanced_version = map.map_version if is_balanced else None
-        view.is_balancing &= not is_balanced
+        view.work.balanced_version = map.map_version if is_balanced else None
+        view.requests.rebalance &= not is_balanced
         loads = {
             id: load
             for id, s in map.shards.items()
@@ -186,16 +186,16 @@ class AutoBalancer:
         small = self._small(loads, map, settings)
         self._merges = [] if steps else small[:MERGES_MAX]  # a planner may need these bounds
         heirs = [left.id for left, _ in self._merges]
-        view.delays.block("merge again", heirs, self._knobs.tidy_after_s)
+        view.work.delays.block("merge again", heirs, self._knobs.tidy_after_s)
         if self._splits or self._merges:
-            view.changes[_CHANGE] = self._changed
+            view.requests.changes[_CHANGE] = self._changed
 
     def _oversized(self, loads: dict[str, Load], map: ShardMap, settings: Settings) -> list[Split]:
         view, bytes_max, load_max = self._view, settings.split_mb << 20, settings.split_load
         hot = [id for id, load in loads.items() if 0 < load_max < (load.operations_s or 0)]
-        view.delays.observe("hot shard", hot, self._knobs.split_load_s)
+        view.work.delays.observe("hot shard", hot, self._knobs.split_load_s)
         splits = [Split(id) for id, load in loads.items() if 0 < bytes_max < load.bytes]
-        splits += [Split(id, by_load=True) for id in view.delays.sustained("hot shard")]
+        splits += [Split(id, by_load=True) for id in view.work.delays.sustained("hot shard")]
         return [s for s in splits if may_split(map.shards[s.shard], s.by_load, view)]
 
     def _small(self, loads: dict[str, Load], map: ShardMap, settings: Settings) -> list[tuple[Shard, Shard]]:
@@ -206,11 +206,11 @@ class AutoBalancer:
             for left, right in pairwise(map.shards_of(group))
             if right.is_auto
             and (left.keyspace, left.end) == (right.keyspace, right.start)
-            and self._view.delays.allows("merge", right.id)
+            and self._view.work.delays.allows("merge", right.id)
             and _are_small(loads.get(left.id), loads.get(right.id), settings)
         }
-        self._view.delays.observe("small shards", pairs, self._knobs.tidy_after_s)
-        return [pairs[id] for id in self._view.delays.sustained("small shards")]
+        self._view.work.delays.observe("small shards", pairs, self._knobs.tidy_after_s)
+        return [pairs[id] for id in self._view.work.delays.sustained("small shards")]
 
     def _ask_for_middle(self, shard: Shard, by_load: bool, map: ShardMap) -> None:
         begun = self._asked | self._splits.keys()
@@ -224,14 +224,14 @@ class AutoBalancer:
         at = bytes(reply["key"][PREFIX_BYTES:]) if reply and reply["key"] else b""
         if is_inside(shard, at):
             self._splits[shard.id] = (shard, at, by_load)
-            self._view.changes[_CHANGE] = self._changed
+            self._view.requests.changes[_CHANGE] = self._changed
         else:
             # Let the planners work without this split for a while. Retry sooner if the primary did not reply.
             pause_s = self._knobs.split_load_s * (2 if reply else 1 / 6)
-            self._view.delays.block("split by load" if by_load else "split", [shard.id], pause_s)
+            self._view.work.delays.block("split by load" if by_load else "split", [shard.id], pause_s)
 
     def _end_splits(self, map: ShardMap) -> None:
-        delays, knobs = self._view.delays, self._knobs
+        delays, knobs = self._view.work.delays, self._knobs
         for id, (shard, at, by_load) in [*self._splits.items()]:
             if map.shards.get(id) == shard:
                 continue
@@ -319,9 +319,8 @@ class Forecast:
 
     def __init__(self, map: ShardMap, view: ClusterView) -> None:
         self._loads = _ForecastLoads(view.loads, map)
-        self.view = replace(
-            view, is_balancing=True, on_probation=set(), loads=self._loads, delays=deepcopy(view.delays)
-        )
+        requests, work = replace(view.requests, rebalance=True), replace(view.work, delays=deepcopy(view.work.delays))
+        self.view = replace(view, on_probation=set(), loads=self._loads, requests=requests, work=work)
         self.steps: list[dict[str, Any]] = []
         self.work = 0
         kept = {id: s for id, s in map.shards.items() if s.state is not ShardState.DELETED}
@@ -399,7 +398,7 @@ class Forecast:
         if giver.id in loads.late:
             loads.late.add(step.taker)
         # CPU use after the move cannot be predicted.
-        self.view.delays.observe("busy group", (), 0)
+        self.view.work.delays.observe("busy group", (), 0)
 
     def _split(self, shard: Shard, by_load: bool) -> None:
         """Split into equal halves. The key is unknown, so both keep the bounds; planners need only their order."""
@@ -411,7 +410,7 @@ class Forecast:
         self._put_shards([replace(shard, id=name)])
         self.map = replace(self.map, last_epoch=number)
         if by_load:
-            self.view.delays.block("split by load", [shard.id, name], 1)
+            self.view.work.delays.block("split by load", [shard.id, name], 1)
 
     def _normalize(self) -> None:
         """Remove unused groups, and resize the others to their replication factor."""

@@ -138,7 +138,7 @@ def even_node_load(map: ShardMap, view: ClusterView) -> list[Step]:
     if max([len(led) for led in sizes.values()], default=0) < 2:
         return []
     able = {id: _able(group, map, view) for id, group in map.groups.items()}
-    swaps = plan_swaps(sizes, weights, view.balance_load_min, lambda id, _, to: to in able[id])
+    swaps = plan_swaps(sizes, weights, view.knobs.balance_load_min, lambda id, _, to: to in able[id])
     return [Lead(id, to) for id, _, to in swaps]
 
 
@@ -211,7 +211,7 @@ def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
         is_free = target not in unfit and group.member(target) is None
         return is_free and _keeps_zones(group, source, target, map)
 
-    swaps = plan_swaps(sizes, weights, view.balance_bytes_min, can)
+    swaps = plan_swaps(sizes, weights, view.knobs.balance_bytes_min, can)
     late = [id for id in map.groups if swaps and view.loads.current(id, map) is None]
     return [Count(late[0])] if late else [MoveReplica(*swap) for swap in swaps]
 

@@ -120,7 +120,7 @@ def _divide(giver: str, share: float, map: ShardMap, view: ClusterView) -> list[
 
 def spare_group(map: ShardMap, view: ClusterView) -> list[Step]:
     """Dissolve a group once there have been too many for `tidy_after_s`."""
-    sustained = view.delays.sustained("spare group")
+    sustained = view.work.delays.sustained("spare group")
     found = spare_groups(map, view) if sustained else {}
     steps: list[Step] = [found[factor] for factor in sustained if factor in found]
     return steps[:1]
@@ -128,7 +128,7 @@ def spare_group(map: ShardMap, view: ClusterView) -> list[Step]:
 
 def expedite_spare_groups(map: ShardMap, view: ClusterView) -> None:
     """Skip the wait for surplus groups, because an operator has set the number of groups."""
-    view.delays.observe("spare group", spare_groups(map, view), 0)
+    view.work.delays.observe("spare group", spare_groups(map, view), 0)
 
 
 def spare_groups(map: ShardMap, view: ClusterView) -> dict[str, MoveShards]:
@@ -178,7 +178,7 @@ def _wanted_groups(factor: int, nodes: int, total: int, map: ShardMap, view: Clu
     even, mean = nodes // gcd(nodes, factor), total * factor / nodes
     for count in range(ceil(nodes / factor), even):
         fullest = ceil(count * factor / nodes) * total / count
-        if fullest - mean < view.balance_bytes_min or fullest <= UNEVEN * mean:
+        if fullest - mean < view.knobs.balance_bytes_min or fullest <= UNEVEN * mean:
             return count
     return even
 
@@ -200,7 +200,7 @@ def strained_groups(map: ShardMap, view: ClusterView) -> list[str]:
     return [
         id
         for id, group in sorted(map.groups.items())
-        if cpu_of(group.primary, view) > CPU_IDLE and _rate(id, view) >= view.balance_load_min
+        if cpu_of(group.primary, view) > CPU_IDLE and _rate(id, view) >= view.knobs.balance_load_min
     ]
 
 
@@ -231,7 +231,7 @@ def even_group_load(map: ShardMap, view: ClusterView) -> list[Step]:
 
 
 def _long_busy(map: ShardMap, view: ClusterView) -> list[Group]:
-    ids = [id for id in view.delays.sustained("busy group") if map.shards_of(id)]
+    ids = [id for id in view.work.delays.sustained("busy group") if map.shards_of(id)]
     return [map.groups[id] for id in sorted(ids, key=lambda id: -_rate(id, view))]
 
 
@@ -263,7 +263,7 @@ def _share_load(giver: str, taker: str, primary: str, map: ShardMap, view: Clust
     if rates is None or others is None:
         return [Count(giver if rates is None else taker)]
     more, less = sum(rates.values()), sum(others.values())
-    if not is_uneven(more, less, view.balance_load_min):
+    if not is_uneven(more, less, view.knobs.balance_load_min):
         return []
     chosen = select_shards(rates, (more - less) / 2, taker, map, view, by_load=True)
     if isinstance(chosen, Split):
@@ -281,7 +281,7 @@ def even_group_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
         for giver in reversed(known):
             taker = next((g for g in fit if nodes_of(g) != nodes_of(giver)), giver)
             more, less = sizes[giver.id], sizes[taker.id]
-            if is_uneven(more, less, view.balance_bytes_min) and (
+            if is_uneven(more, less, view.knobs.balance_bytes_min) and (
                 steps := _share_bytes(giver.id, taker.id, more - less, [*sizes], map, view)
             ):
                 return steps
@@ -304,7 +304,7 @@ def _share_bytes(giver: str, taker: str, gap: float, groups: list[str], map: Sha
             return [chosen]
         moved = sum([rates[id] for id in chosen])
         after = [more - moved, less + moved, *rest]
-        is_even = not is_uneven(max(after), min(after), view.balance_load_min)
+        is_even = not is_uneven(max(after), min(after), view.knobs.balance_load_min)
         if _is_worthwhile(chosen, sizes, gap) and (is_even or moved <= max(more - less, 0)):
             return [MoveShards(chosen, giver, taker)]
     return []
@@ -354,13 +354,15 @@ def pinned_shards(verb: str, fields: Mapping[str, Any], map: ShardMap) -> list[s
 
 def may_move(shard: Shard, view: ClusterView) -> bool:
     """Return whether planners may move a shard. An operator's placement holds for a while, or until `rebalance`."""
-    return view.is_balancing or all(view.delays.allows("move", id) for id in (shard.id, f"{shard.keyspace}/"))
+    return view.requests.rebalance or all(
+        view.work.delays.allows("move", id) for id in (shard.id, f"{shard.keyspace}/")
+    )
 
 
 def may_split(shard: Shard, by_load: bool, view: ClusterView) -> bool:
     load = view.loads.of_shard(shard)
-    is_allowed = view.delays.allows("split by load" if by_load else "split", shard.id)
-    return view.has_room and is_allowed and load is not None and load.keys > 1
+    is_allowed = view.work.delays.allows("split by load" if by_load else "split", shard.id)
+    return view.work.has_room and is_allowed and load is not None and load.keys > 1
 
 
 def select_shards(
@@ -371,7 +373,7 @@ def select_shards(
     `amounts` is in key order. Whole keyspaces are preferred, then adjacent shards, so that transactions and scans
     stay within one group.
     """
-    slack = goal * SLACK * (2 if by_load or goal < view.balance_bytes_min else 1)
+    slack = goal * SLACK * (2 if by_load or goal < view.knobs.balance_bytes_min else 1)
     keyspaces: dict[str, list[str]] = {}
     for id in [id for id in amounts if may_move(map.shards[id], view)]:
         keyspaces.setdefault(map.shards[id].keyspace, []).append(id)

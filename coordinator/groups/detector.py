@@ -350,7 +350,7 @@ class Monitor:
 
     def _is_foreign(self, beat: Heartbeat) -> bool:
         """Return whether the node belongs to another cluster (I7)."""
-        if is_foreign := self._view.is_foreign(beat.cluster):
+        if is_foreign := self._view.memory.is_foreign(beat.cluster):
             self._context.emit(*self._context.dropped.note_foreign(beat.node))
         return is_foreign
 

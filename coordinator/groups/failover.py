@@ -67,9 +67,9 @@ REFUSED_PAUSE_MAX_NS = 300 * SECOND_NS
 def next_groups(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> dict[str, Group]:
     """Start a new epoch for each group that needs new roles, and activate the opened ones."""
     groups = dict(map.groups)
-    last_epoch = max(map.last_epoch, view.epoch_floor)
+    last_epoch = max(map.last_epoch, view.attempts.epoch_floor)
     for id, group in sorted(map.groups.items()):
-        if view.opened.get(id) == (group.epoch, group.nonce):
+        if view.attempts.opened.get(id) == (group.epoch, group.nonce):
             groups[id] = _activated(group)
             continue
         wanted = next_roles(group, map, view)
@@ -84,11 +84,11 @@ def next_groups(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> d
 
 def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the next configuration of a group, or None if no change is needed or none could succeed now."""
-    if group.id in view.lost_from_map:
+    if group.id in view.memory.lost_groups:
         return None
     if group.state is not GroupState.ACTIVE:
         return _retry(group, map, view)
-    is_requested = group.id in view.requested_failovers
+    is_requested = group.id in view.requests.failovers
     if is_requested or _primary_is_lost(group, view) or _should_step_down(group, map, view):
         return _take_over(group, map, view)
     everyone = (*group.members, *group.learners)
@@ -128,18 +128,18 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
 
     The reports may be stale. That is safe, because the new primary fetches the newest sealed log before it opens.
     """
-    is_requested = group.id in view.requested_failovers
+    is_requested = group.id in view.requests.failovers
     last = group.served
     assert last is not None, "a takeover follows an active configuration"
-    assert group.id not in view.lost_from_map, "R10: the map is restored first"
+    assert group.id not in view.memory.lost_groups, "R10: the map is restored first"
     present = tuple(m for m in last.members if view.is_up(m))
     others = tuple(m for m in present if not (is_requested and m.node == group.primary))
     if len(others) >= floors_in(group, map)[0]:
         present = others  # the replaced primary leaves, unless the floor needs it
     if not _can_be_sealed(group, present, map, view):
         return None
-    candidates = others if group.id in view.log_gaps else fittest(others, view)
-    if not (view.auto_failover or is_requested):
+    candidates = others if group.id in view.attempts.log_gaps else fittest(others, view)
+    if not (view.settings.auto_failover or is_requested):
         candidates = [m for m in present if m.node == group.primary]
     if not candidates:
         return None
@@ -167,7 +167,7 @@ def _keeping_floor(group: Group, members: Members, primary: str, map: ShardMap, 
         return Roles((*members, *ready), primary, tuple(m for m in learners if m not in ready))
     spares = spares_beside({m.node for m in members} | _unheard(map, view), map, view)
     can_refill = len(members) + len(spares) >= needed
-    has_waited = group.id in view.delays.sustained("below floor")
+    has_waited = group.id in view.work.delays.sustained("below floor")
     return Roles(members, primary, learners) if can_refill and has_waited else None
 
 
@@ -322,9 +322,9 @@ class Takeovers:
         assert context.map is not None
         for group in groups:
             assert context.map.groups[group.id] is group, "I2: the map is stored first"
-            self._view.requested_failovers.discard(group.id)
-            if self._view.transfers.get(group.id) == group.primary:
-                del self._view.transfers[group.id]
+            self._view.requests.failovers.discard(group.id)
+            if self._view.requests.transfers.get(group.id) == group.primary:
+                del self._view.requests.transfers[group.id]
             self.attempts[group.id] = Attempt(group, context.now_ns, context.now_ns)
         self._send([self.attempts[group.id] for group in groups])
 
@@ -360,7 +360,7 @@ class Takeovers:
             self._send([attempt])
         if attempt.opened:
             attempt.opened_ns = attempt.opened_ns or self._context.now_ns
-            view.log_gaps.discard(group.id)
+            view.attempts.log_gaps.discard(group.id)
             # The last heartbeat predates the opening. Update it, or it would trigger another takeover.
             if report := view.primary_report(group):
                 report.epoch, report.nonce, report.status = group.epoch, group.nonce, "opened"
@@ -379,14 +379,14 @@ class Takeovers:
             if checked_group(reply["known_record"]).served_epoch >= group.epoch:
                 context.map_is_stale = True  # this attempt or a later one is already ACTIVE
             else:
-                view.lost_from_map.add(group.id)  # the map store has lost data (R10)
+                view.memory.lost_groups.add(group.id)  # the map store has lost data (R10)
         promised_epoch = reply.get("promised", (0, ""))[0]
         if promised_epoch >= group.epoch:
             # The epochs are equal if the primary restarted after opening. It never resumes an epoch (R7).
-            view.epoch_floor = max(view.epoch_floor, promised_epoch)
+            view.attempts.epoch_floor = max(view.attempts.epoch_floor, promised_epoch)
         elif reply.get("log_gap") == attempt.id:
             # The newest log begins after the end of the primary's, so its holder must become primary.
-            view.log_gaps.add(group.id)
+            view.attempts.log_gaps.add(group.id)
             for member, last in attempt.sealed.items():  # seals are more recent than heartbeats
                 if report := view.report(group.id, member):
                     report.last = last
@@ -400,12 +400,12 @@ class Takeovers:
     def update_view(self) -> None:
         """Show `next_groups` which attempts to activate, and which ones not to replace yet."""
         view, now_ns = self._view, self._context.now_ns
-        view.opened = {id: attempt.id for id, attempt in self.attempts.items() if attempt.opened}
+        view.attempts.opened = {id: attempt.id for id, attempt in self.attempts.items() if attempt.opened}
         self._refused = {id: (a, ns) for id, (a, ns) in self._refused.items() if now_ns < ns}
-        view.not_to_replace = {id: attempt.id for id, (attempt, _) in self._refused.items()}
+        view.attempts.driven = {id: attempt.id for id, (attempt, _) in self._refused.items()}
         for id, attempt in self.attempts.items():
             if now_ns - attempt.started_ns < attempt.timeout_ns(self._context.knobs):
-                view.not_to_replace[id] = attempt.id
+                view.attempts.driven[id] = attempt.id
 
     def drop_finished(self, map: ShardMap) -> None:
         """Drop the attempts that the map has activated or replaced."""
@@ -446,7 +446,7 @@ def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """
     primary = group.member(group.primary)
     present = [m for m in group.members if view.is_up(m) and (m == primary or not needs_snapshot(group, m, view))]
-    driven = view.not_to_replace.get(group.id) == (group.epoch, group.nonce)
+    driven = view.attempts.driven.get(group.id) == (group.epoch, group.nonce)
     if driven and primary in present and len(present) >= group.quorum:
         return None
     if group.served is not None:
@@ -487,7 +487,7 @@ def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
 
     This applies if the primary has a full disk or a wrong clock, or if full disks keep the group from committing.
     """
-    if not (view.full or view.clocks.off) or not view.auto_failover or _awaited(group, view):
+    if not (view.full or view.clocks.off) or not view.settings.auto_failover or _awaited(group, view):
         return False
     writing = tuple(m for m in group.members if view.is_up(m) and m.node not in view.full)
     if not _can_be_sealed(group, writing, map, view):

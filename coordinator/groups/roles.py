@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 
+from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, majority
 
@@ -41,7 +42,7 @@ class Roles:
 
 def next_epoch(map: ShardMap, view: ClusterView) -> int:
     """Return an epoch above every assigned epoch and every promise reported in a refusal (I1)."""
-    return max(map.last_epoch, view.epoch_floor) + 1
+    return max(map.last_epoch, view.attempts.epoch_floor) + 1
 
 
 def reconfigured(group: Group, roles: Roles, epoch: int, nonce: str) -> Group:
@@ -109,7 +110,7 @@ def busy_groups(map: ShardMap) -> set[str]:
 
 def during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the next roles of a giver or taker. No replica moves; a taker adds only nodes that get the part."""
-    giver, progress = map.groups[map.moving[group.id][0].group], view.hand_over(group.id, map)
+    giver, progress = map.groups[map.moving[group.id][0].group], view.work.hand_over(group.id, map)
     if group.id == giver.id:
         return grow(group, map, view) or transfer(group, view)
     if progress is None:
@@ -178,7 +179,7 @@ def awaits_restart(group: Group, map: ShardMap, view: ClusterView) -> bool:
         and log_end(beat.report(group.id))[1] > 0
         and id in map.nodes
         and map.nodes[id].state is NodeState.DOWN
-        and view.downtime_ns(id) < view.restart_wait_ns
+        and view.downtime_ns(id) < view.knobs.restart_wait_s * SECOND_NS
         for id, beat in view.beats.items()
     )
 
@@ -310,7 +311,7 @@ def shrink(group: Group, map: ShardMap) -> Roles | None:
 
 
 def transfer(group: Group, view: ClusterView) -> Roles | None:
-    target = view.transfers.get(group.id)
+    target = view.requests.transfers.get(group.id)
     if target is None or target == group.primary or group.member(target) is None:
         return None
     return Roles(group.members, target, group.learners)

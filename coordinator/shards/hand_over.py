@@ -128,7 +128,7 @@ class Merge:
 
 def with_shard_moves(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Advance every route by one step, and cancel the routes that cannot finish."""
-    if awaits_logs(map) or view.lost_from_map:
+    if awaits_logs(map) or view.memory.lost_groups:
         return map
     for (giver, target), shards in map.routes.items():
         if giver == target or obstacle(giver, target, map, view):
@@ -255,13 +255,13 @@ class HandOverDriver:
     def drive(self, map: ShardMap | None) -> int:
         """Send the orders and queries that are due. Return the time of the next retry."""
         view, now_ns = self._view, self._now_ns()
-        known, view.hand_overs = view.hand_overs, {}
+        known, view.work.hand_overs = view.work.hand_overs, {}
         self._retry_at_ns = {key: ns for key, ns in self._retry_at_ns.items() if ns > now_ns}
         if map is None or not map.moving or view.is_behind(map) or awaits_logs(map):
             return NEVER_NS
         for shards in hand_overs(map):
             first, key = shards[0], hand_over_key(shards[0], map)
-            progress = view.hand_overs[key] = known.get(key) or HandOverProgress(
+            progress = view.work.hand_overs[key] = known.get(key) or HandOverProgress(
                 HandOver(first.number, first.group, first.taker, map.ranges_of(shards))
             )
             progress.waited_ns = now_ns - progress.lost_ns if progress.loss else 0
@@ -335,7 +335,7 @@ class HandOverDriver:
 def with_finished_hand_overs(map: ShardMap, view: ClusterView) -> ShardMap:
     """Assign moving shards to their taker once it has committed the gain, or once the part is lost."""
     for shards in hand_overs(map):
-        progress = view.hand_over(shards[0].group, map)
+        progress = view.work.hand_over(shards[0].group, map)
         if progress and has_arrived(progress):
             if has_kept_copies(map.groups[shards[0].taker], map):
                 map = _with_taker(shards, map, AT_REST)

@@ -75,7 +75,7 @@ def first_layout(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable
     if knobs.starts_empty:
         return replace(map, keyspaces={"default": settings})
     up = [node for node in old.nodes.values() if node.state is NodeState.UP]
-    if not up or (len(up) < knobs.replication_factor and not view.layout_due):
+    if not up or (len(up) < knobs.replication_factor and not view.work.layout_due):
         return old
     return with_keyspace("default", NewKeyspace(settings, ()), map, view, nonce)
 

@@ -83,7 +83,7 @@ class RangeOrders:
             if handed.number > map.last_epoch + EPOCHS_AHEAD_MAX:
                 raise MalformedRequest(f"no map can have assigned hand-over {handed.number}")
             confirmed = Confirmed(generation_of(group, map), map.map_version, ranges, handed)
-            self._context.view.confirmed[group.id] = confirmed
+            self._context.view.work.confirmed[group.id] = confirmed
         elif group.id in self._sent:
             self._sent[group.id] = self._sent[group.id][0], self._context.now_ns + REFUSAL_RETRY_NS
 
@@ -146,7 +146,7 @@ def reported_ranges(bounds: list[bytes]) -> Ranges:
 
 def confirmation_of(group: Group, map: ShardMap, view: ClusterView) -> Confirmed | None:
     """Return the group's last confirmation if it is still valid."""
-    reply = view.confirmed.get(group.id)
+    reply = view.work.confirmed.get(group.id)
     if reply is None or reply.generation != generation_of(group, map):
         return None
     return reply if reply.version <= map.map_version else None
@@ -175,7 +175,7 @@ def without_records(gone: Collection[Shard], map: ShardMap, view: ClusterView) -
         return map
     # If a range has moved since an earlier deletion, its request ids moved with it.
     was = [rest for old in map.was for rest in _outside(old, gone, map)]
-    until_ms = view.now_ms + view.dedup_window_ms
+    until_ms = view.now_ms + view.knobs.dedup_window_ms
     for s in gone:
         known = map.keyspaces[s.keyspace]
         was.append(DeletedRange(s.keyspace, known.number, known.policy, s.start, s.end, s.group, until_ms))

@@ -16,7 +16,7 @@ from bus_kv.subjects import Subjects
 from coordinator.admin import recovery
 from coordinator.coordinator import next_map
 from coordinator.groups.roles import Roles, reconfigured
-from coordinator.view import ClusterView
+from coordinator.view import ClusterView, MapMemory, OperatorRequests
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from tests.simulation.planted import replication as planted
@@ -69,10 +69,8 @@ def test_an_activation_that_only_one_replica_knows_is_restored() -> None:
     active = replace(group, state=GroupState.ACTIVE)
     view = ClusterView(
         beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)},
-        lost_from_map={"g1"},
-        restoring=True,
-        newest=map,
-        records={"g1": active},
+        requests=OperatorRequests(restore=True),
+        memory=MapMemory(newest=map, records={"g1": active}, lost_groups={"g1"}),
     )
     restored = next_map(map, view, Knobs(), lambda: "nonce")
     assert restored.groups["g1"] == replace(active, reconcile="log")
@@ -87,7 +85,9 @@ def rolled_back_map() -> tuple[ShardMap, tuple[Member, ...]]:
     return a_map(tried, version=5), members
 
 
-def restoring_view(map: ShardMap, *promises: tuple[str, int, str], **fields: Any) -> ClusterView:
+def restoring_view(
+    map: ShardMap, *promises: tuple[str, int, str], is_requested: bool = True, **fields: Any
+) -> ClusterView:
     """Return the view of a coordinator that restores `map`, given each node's promise for g1."""
     beats = {
         node: Heartbeat(
@@ -99,7 +99,8 @@ def restoring_view(map: ShardMap, *promises: tuple[str, int, str], **fields: Any
         )
         for node, epoch, nonce in promises
     }
-    return ClusterView(beats, lost_from_map={"g1"}, restoring=True, newest=map, **fields)
+    memory = MapMemory(newest=map, lost_groups={"g1"} if is_requested else set(), **fields)
+    return ClusterView(beats, requests=OperatorRequests(restore=is_requested), memory=memory)
 
 
 def test_a_forgotten_attempt_is_restored_although_a_later_one_was_begun_without_it() -> None:
@@ -426,7 +427,7 @@ def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_s
     active = a_group(epoch=5, members=members)
     remembered = a_map(active, version=7)
     promises = [(f"n{i}", epoch, f"t{epoch}") for i, epoch in enumerate(epochs, 1)]
-    view = replace(restoring_view(remembered, *promises), restoring=False, lost_from_map=set())
+    view = restoring_view(remembered, *promises, is_requested=False)
     lost = EMPTY_MAP
     new = next_map(lost, view, Knobs(), lambda: "nonce")
     assert (new is not lost) == is_restored
@@ -437,7 +438,7 @@ def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_s
 def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None:
     """Otherwise an empty group would replace the data."""
     early = a_map(version=2, keyspaces={})
-    view = replace(restoring_view(early, ("n1", 5, "t5")), restoring=False, lost_from_map=set())
+    view = restoring_view(early, ("n1", 5, "t5"), is_requested=False)
     for beats in (view.beats, {"n1": Heartbeat("n1", "i1", (1, "r"), map_version=2)}):
         lost = EMPTY_MAP
         assert next_map(lost, replace(view, beats=beats), Knobs(), lambda: "nonce") is lost

@@ -52,7 +52,7 @@ class World:
 
     def configure(self, **settings: Any) -> None:
         new = replace(settings_of(self.map, KNOBS), **settings)
-        self.map, self.view.auto_balance = self.map.changed(settings=new), new.auto_balance
+        self.map, self.view.settings = self.map.changed(settings=new), new
 
     def set_keyspace(self, name: str, factor: int = 3, shards: int = 1) -> None:
         """Create or update a keyspace. A new keyspace starts in g1, with a shard boundary at every key."""
@@ -90,7 +90,7 @@ class World:
             self.beat()
             self._growth.on_tick(self.map, self._now_s * SECOND_NS)
             map = self.map
-            for change in self.view.changes.values():
+            for change in self.view.requests.changes.values():
                 map = change(map, self.view, str)
             map = with_balance(with_factors(map), self.view, str)
             if map is not self.map:

@@ -35,7 +35,8 @@ class Cluster:
         self.handed: dict[str, HandOver] = {}
         self.keys = 0
         beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
-        self.view = ClusterView(beats, auto_balance=False, ask=self._count)
+        self.view = ClusterView(beats, ask=self._count)
+        self.view.settings = replace(self.view.settings, auto_balance=False)
         self.admin = Admin(self.view, Operations(), Knobs(), MESSAGE_BYTES)
 
     def _count(self, node: str, _question: Any, then: Any) -> None:
@@ -50,7 +51,7 @@ class Cluster:
     def plan(self) -> None:
         """Apply at most one compare-and-set."""
         self.admin.check(self.map, 0)
-        self.view.opened = {id: (g.epoch, g.nonce) for id, g in self.map.groups.items()}
+        self.view.attempts.opened = {id: (g.epoch, g.nonce) for id, g in self.map.groups.items()}
         document = json.dumps(to_document(next_map(self.map, self.view, Knobs(), str)), separators=(",", ":"))
         assert len(document) <= MESSAGE_BYTES
         self.map = from_document(json.loads(document))
@@ -63,7 +64,7 @@ class Cluster:
                 ranges = (self.logs.get(group.id, NO_TOKENS) - Ranges(lose)) | Ranges(gain)
                 self.logs[group.id] = ranges
                 history, handed = (generation_of(group, self.map), self.handed.get(group.id, HandOver()))
-                self.view.confirmed[group.id] = Confirmed(history, version, ranges, handed)
+                self.view.work.confirmed[group.id] = Confirmed(history, version, ranges, handed)
 
     def settle(self) -> None:
         for _ in range(6):
@@ -79,9 +80,9 @@ class Cluster:
         return answer
 
     def restore(self) -> None:
-        self.view.newest, self.view.restoring = self.map, True
+        self.view.memory.newest, self.view.requests.restore = self.map, True
         self.plan()
-        self.view.newest, self.view.restoring = None, False
+        self.view.memory.newest, self.view.requests.restore = None, False
 
     def places(self, keyspace: str = "default") -> list[tuple[bytes, str]]:
         return [(shard.start, shard.group) for shard in self.map.ordered(keyspace)]

@@ -128,9 +128,9 @@ def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
     next_map = coordinator.next_map
 
     def wrong(old: Any, heard: Any, knobs: Any, nonce: Any) -> Any:
-        for id in [*heard.opened]:
+        for id in [*heard.attempts.opened]:
             if id in old.groups:
-                heard.opened[id] = (old.groups[id].epoch, old.groups[id].nonce)
+                heard.attempts.opened[id] = (old.groups[id].epoch, old.groups[id].nonce)
         return next_map(old, heard, knobs, nonce)
 
     def keep(self: CoordinatorMachine, map: Any) -> None:

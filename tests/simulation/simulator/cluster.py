@@ -357,9 +357,9 @@ class Cluster:
     def _is_idle(self, view: ClusterView) -> bool:
         """Return whether the coordinator has seen the load end. A fading or unmeasured load can still cause moves."""
         sessions = [p.machine for p in self.peers.values() if isinstance(p.machine, Session)]
-        if view.balance_load_min == 1 and any(s.timers.items() for s in sessions):
+        if view.knobs.balance_load_min == 1 and any(s.timers.items() for s in sessions):
             return False  # A client is still resolving unfinished writes.
-        unknown = 0 if view.balance_load_min > 1 else view.balance_load_min
+        unknown = 0 if view.knobs.balance_load_min > 1 else view.knobs.balance_load_min
         for group in self.map().groups.values():
             load, primary = view.loads.of(group.id), self.replica(group.primary, group.id)
             if load is None or primary is None or load.count != primary.store.operations:
@@ -367,7 +367,7 @@ class Cluster:
             if primary.store.ranges.is_changing or load.bytes != primary.store.table.data_bytes:
                 return False  # a deletion changes the size without any operation
             rate = unknown if load.operations_s is None else load.operations_s
-            if rate >= view.balance_load_min:
+            if rate >= view.knobs.balance_load_min:
                 return False
         return True
 

@@ -75,7 +75,7 @@ def test_a_request_times_out_even_after_the_lease_is_lost(
     assert isinstance(late, OutcomeUnknown)
     assert harness.admin.next_ns() == NEVER_NS
     view = harness.view
-    assert (view.requested_failovers, view.transfers, view.changes) == (set(), {}, {})
+    assert (view.requests.failovers, view.requests.transfers, view.requests.changes) == (set(), {}, {})
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ def test_replicas_move_to_zones_that_were_added() -> None:
     after = executed(map, plan)
     assert [zones_of(group, after) for group in after.groups.values()] == [["a", "b", "c"]] * 2
     by_order = view_of(map)
-    by_order.auto_balance = False
+    by_order.settings = replace(by_order.settings, auto_balance=False)
     assert next_steps(map, by_order) == []
 
 
@@ -143,7 +143,7 @@ def test_a_weight_of_zero_is_refused() -> None:
 def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
     map = map_of("12", "12", "12", "12", "21", "12", nodes="1234")
     view = view_of(map)
-    view.auto_balance = False
+    view.settings = replace(view.settings, auto_balance=False)
     assert next_steps(map, view) == []
     moves = planned(map, view)
     replicas = Counter(member.node for group in map.groups.values() for member in group.members)
@@ -152,14 +152,14 @@ def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
         replicas[move["to"]] += 1
     assert replicas == dict.fromkeys(("n1", "n2", "n3", "n4"), 3)
     assert len(moves["replicas"]) == 6
-    view.is_balancing = True
+    view.requests.rebalance = True
     assert next_steps(map, view), "it does so although it is not automatic"
 
 
 def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
     """Return a view in which the groups have these megabytes and thousands of operations per second."""
     view = view_of(map)
-    view.balance_bytes_min = view.balance_load_min = 1
+    view.knobs = replace(view.knobs, balance_bytes_min=1, balance_load_min=1)
     for at_s in (0, 100):
         for node in map.nodes:
             led = [
@@ -219,7 +219,7 @@ def test_replicas_are_swapped_if_one_node_has_the_large_ones() -> None:
 def test_nodes_that_differ_by_little_stay_as_they_are() -> None:
     map = map_of("12", "12", "34", "34", nodes="1234")
     view = weighed(map, (9, 9), (9, 9), (1, 1), (1, 1))
-    view.balance_bytes_min, view.balance_load_min = 100 << 20, 100_000
+    view.knobs = replace(view.knobs, balance_bytes_min=100 << 20, balance_load_min=100_000)
     assert planned(map, view)["replicas"] == []
     view = weighed(map, (120, 0), (100, 0), (90, 0), (90, 0))
     assert planned(map, view)["replicas"] == []

@@ -151,13 +151,13 @@ def test_adjacent_deleted_ranges_are_coalesced() -> None:
     cluster.view.now_ms = 5
     cluster.do("delete_shard", shard="s1")
     (was,) = cluster.map.was
-    assert (was.start, was.end, was.until_ms) == (b"", None, 5 + cluster.view.dedup_window_ms)
+    assert (was.start, was.end, was.until_ms) == (b"", None, 5 + cluster.view.knobs.dedup_window_ms)
 
 
 def test_a_group_leaves_when_it_has_forgotten_the_requests_of_its_last_shard() -> None:
     cluster = Cluster(LEFT, APART)
     cluster.do("delete_shard", shard="s2")
-    cluster.view.now_ms = cluster.view.dedup_window_ms
+    cluster.view.now_ms = cluster.view.knobs.dedup_window_ms
     beats, cluster.view.beats = cluster.view.beats, {}
     cluster.plan()
     assert "g2" in cluster.map.groups, "a new coordinator knows its own clock only"
@@ -220,7 +220,7 @@ def test_split_and_merge_need_no_log_and_receipts_find_the_heir() -> None:
     new = cluster.do("split", shard="s2", at="x")["new"]["id"]
     cluster.do("merge", left="s2", right=new)
     cluster.do("merge", left="s1", right="s2")
-    assert (cluster.map.map_version, cluster.view.confirmed) == (4, {})
+    assert (cluster.map.map_version, cluster.view.work.confirmed) == (4, {})
     assert (cluster.map.shards, cluster.map.merged) == ({"s1": a_shard()}, {new: "s1", "s2": "s1"})
 
 

@@ -47,7 +47,7 @@ class Moving(Cluster):
 
     def replace_coordinator(self) -> None:
         self.sent: list[Any] = []
-        self.view.hand_overs = {}
+        self.view.work.hand_overs = {}
         self.hand_overs = HandOverDriver(self.view, self._send, lambda: self.now_ns, ROUND_NS)
 
     def _send(self, *message: Any) -> None:
@@ -84,7 +84,7 @@ class Moving(Cluster):
     def turn(self) -> None:
         self.now_ns += ROUND_NS
         groups = self.map.groups.values()
-        self.view.opened = {g.id: (g.epoch, g.nonce) for g in groups if g.state is not GroupState.ACTIVE}
+        self.view.attempts.opened = {g.id: (g.epoch, g.nonce) for g in groups if g.state is not GroupState.ACTIVE}
         self.map = next_map(self.map, self.view, Knobs(), str)
         self.events += self.operations.on_map(self.map, self.view, self.now_ns)
         self.admin.check(self.map, 0)

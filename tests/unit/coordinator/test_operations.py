@@ -124,7 +124,7 @@ def test_the_last_event_has_the_outcome() -> None:
     recorder.take(move)
     assert recorder.take(G1) == [("move-g1", "given_up")]
     recorder.take(move)
-    recorder.view.changes["cancel", "g1"] = lambda old, _view, _nonce: old
+    recorder.view.requests.changes["cancel", "g1"] = lambda old, _view, _nonce: old
     assert recorder.take(G1) == [("move-g1", "cancelled")]
     recorder.take(move)
     other = replace(G1, move=("n2", "n3"))

@@ -110,9 +110,9 @@ def test_the_forecast_matches_a_manual_rebalance() -> None:
         ("replica", 500, 500),
     ]
     assert not world.run(LONG_S)
-    world.view.is_balancing = True
+    world.view.requests.rebalance = True
     world.settle()
-    assert (world.copied, world.view.is_balancing) == (plan["copied"], False)
+    assert (world.copied, world.view.requests.rebalance) == (plan["copied"], False)
     assert plan_of(world) == {"steps": [], "bytes": 0, "copied": 0}
 
 
@@ -189,7 +189,7 @@ def test_a_group_leaves_long_after_its_node_is_drained_but_not_while_that_is_dow
 @pytest.mark.parametrize("fields", [{"shard": "s1"}, {"keyspace": "default"}])
 def test_a_shard_placed_by_an_operator_is_pinned_for_a_while(fields: dict[str, str]) -> None:
     world = grown(3)
-    world.view.delays.block("move", pinned_shards("", {**fields, "group": "g1"}, world.map), 500)
+    world.view.work.delays.block("move", pinned_shards("", {**fields, "group": "g1"}, world.map), 500)
     world.join(1)
     assert not world.run(490)
     assert plan_of(world)["steps"], "unless an operator asks for balance"

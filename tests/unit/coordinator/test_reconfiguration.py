@@ -69,7 +69,7 @@ def all_well(group: Group) -> ClusterView:
 
 def after_the_wait(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the next roles of a group whose state has lasted for `refill_wait_s`."""
-    view.delays.observe("below floor", groups_below_floor(map, view), wait_s=0)
+    view.work.delays.observe("below floor", groups_below_floor(map, view), wait_s=0)
     return next_roles(group, map, view)
 
 
@@ -204,7 +204,7 @@ def test_a_learner_that_has_caught_up_completes_the_majority_at_once() -> None:
 def test_a_requested_failover_keeps_a_primary_that_the_majority_needs() -> None:
     group = group_of(2)
     view = all_well(group)
-    view.requested_failovers.add("g1")
+    view.requests.failovers.add("g1")
     assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:2], "n2")
 
 
@@ -314,7 +314,7 @@ def test_an_attempt_is_retried_without_a_member_that_needs_a_snapshot() -> None:
     """Otherwise `open` would be resent forever, because the opening entry cannot reach W members."""
     tried = role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n3"), 6, "t6")
     view = view_of(tried, beat(2, tried), beat(3, tried, "opening", seq=11))
-    view.not_to_replace["g1"] = (6, "t6")
+    view.attempts.driven["g1"] = (6, "t6")
     assert next_roles(tried, map_of(tried), view) is None, "the attempt is in progress"
     view.beats["n3"].groups[0].status = "needs_snapshot"
     assert next_roles(tried, map_of(tried), view) is None, "n3 said so before it was chosen"
@@ -341,7 +341,7 @@ def test_a_smaller_replication_factor_keeps_the_member_in_another_zone() -> None
 def test_an_operator_moves_the_primary() -> None:
     group = group_of()
     view = all_well(group)
-    view.transfers["g1"] = "n3"
+    view.requests.transfers["g1"] = "n3"
     assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:3], "n3")
 
 
@@ -391,10 +391,10 @@ def test_a_move_target_is_polled_if_silent_since_the_epoch_began() -> None:
 def test_without_automatic_failover_only_an_operator_replaces_a_silent_primary() -> None:
     group = group_of()
     view = all_well(group)
-    view.auto_failover = False
+    view.settings = replace(view.settings, auto_failover=False)
     view.down.add("n1")
     assert next_roles(group, map_of(group), view) is None
-    view.requested_failovers.add("g1")
+    view.requests.failovers.add("g1")
     assert next_roles(group, map_of(group), view) == Roles(MEMBERS[1:3], "n2")
 
 
@@ -402,7 +402,7 @@ def test_without_automatic_failover_a_restarted_primary_keeps_its_role() -> None
     group = group_of()
     beats = [beat(1, group, "restarted", 10), beat(2, group, seq=12), beat(3, group, seq=11)]
     view = view_of(group, *beats)
-    view.auto_failover = False
+    view.settings = replace(view.settings, auto_failover=False)
     assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:3], "n1")
 
 
@@ -459,10 +459,10 @@ def test_a_coordinator_does_not_drive_the_attempt_of_another_writer() -> None:
 def test_only_the_attempt_that_opened_becomes_active() -> None:
     group = group_of(state=GroupState.RECOVERING, last_active=a_configuration(4, "t4", MEMBERS[:3]))
     old, view = map_of(group), all_well(group)
-    view.not_to_replace = {"g1": (5, "t5")}
-    view.opened = {"g1": (5, "another")}
+    view.attempts.driven = {"g1": (5, "t5")}
+    view.attempts.opened = {"g1": (5, "another")}
     assert machine.next_map(old, view, Knobs(), lambda: "w") is old
-    view.opened = {"g1": (5, "t5")}
+    view.attempts.opened = {"g1": (5, "t5")}
     new = machine.next_map(old, view, Knobs(), lambda: "w")
     assert new.groups["g1"].state is GroupState.ACTIVE
 

@@ -31,7 +31,8 @@ class Cluster:
     def __init__(self, format: int = 2) -> None:
         nodes = nodes_of(members_of("n1 n2 n3")).values()
         self.map = a_map(a_group(), nodes=nodes, format=format)
-        self.view = ClusterView(auto_balance=False, ask=lambda _, __, reply: reply({"keys": 0}))
+        self.view = ClusterView(ask=lambda _, __, reply: reply({"keys": 0}))
+        self.view.settings = replace(self.view.settings, auto_balance=False)
         self.admin = Admin(self.view, Operations(), Knobs(), 1 << 20)
         self.stalled: set[str] = set()
         self.history = [self.map]
@@ -47,14 +48,14 @@ class Cluster:
             self.admin.check(self.map, 0)
             self.map = map = next_map(self.map, self.view, Knobs(), str)
             self.history.append(map)
-            self.view.opened.clear()
+            self.view.attempts.opened.clear()
             for group in map.groups.values():
                 if group.state is not GroupState.ACTIVE and group.id not in self.stalled:
-                    self.view.opened[group.id] = group.epoch, group.nonce
+                    self.view.attempts.opened[group.id] = group.epoch, group.nonce
             for group in [g for g in waiting_groups(map) if g.id not in self.stalled]:
                 lose, gain = [Ranges(bounds) for bounds in order_for(group, map)["change"][1:3]]
                 self.logs[group.id] = owned = (self.logs.get(group.id, NO_TOKENS) - lose) | gain
-                self.view.confirmed[group.id] = Confirmed(
+                self.view.work.confirmed[group.id] = Confirmed(
                     generation_of(group, map), map.map_version, owned, NO_HAND_OVER
                 )
 

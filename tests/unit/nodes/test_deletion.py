@@ -15,7 +15,7 @@ from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, ShardMap, delta, to_document
 from bus_kv.subjects import Subjects
 from coordinator.coordinator import next_map
-from coordinator.view import ClusterView
+from coordinator.view import ClusterView, MapMemory
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from tests.support.log import Log
@@ -144,7 +144,7 @@ def test_a_lost_map_comes_back_without_the_groups_that_were_deleted() -> None:
         for group in (KEPT, OLD)
     ]
     beat = Heartbeat("n1", "i", (1, "r"), map_version=WITHOUT.map_version, groups=reports)
-    view = ClusterView({"n1": beat}, newest=WITHOUT, records={"g": OLD})
+    view = ClusterView({"n1": beat}, memory=MapMemory(newest=WITHOUT, records={"g": OLD}))
     restored = next_map(EMPTY_MAP, view, Knobs(), lambda: "nonce")
     assert [*restored.groups] == ["kept"]
     assert restored.has_deleted("g", OLD.epoch)
