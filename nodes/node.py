@@ -35,7 +35,7 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor
+from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat, to_wire
 from bus_kv.protocol.requests import ROUTED, VERBS, DataRequest, InfoRequest, SliceRequest, SqlRequest, parse_request
@@ -79,6 +79,8 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Event
     from bus_kv.core.timers import Timers
     from bus_kv.knobs import Knobs
+    from bus_kv.protocol.public_map import PublicMap
+    from bus_kv.protocol.status import Health
     from nodes.context import Component, NodeConfig
     from nodes.replica import Replica
 
@@ -418,19 +420,19 @@ class NodeMachine(Context):
         return self.gateway.start(request, self.now_ns, reply, trace)
 
     def _describe_cluster(self, request: InfoRequest, scope: Scope | None, reply: Reply) -> None:
-        def on_map(map: dict[str, Any] | BusKVError) -> None:
-            reply(scope.filter_map(map) if scope and isinstance(map, dict) else map)
+        def on_map(map: PublicMap | BusKVError) -> None:
+            reply(map if isinstance(map, BusKVError) else unshaped(scope.filter_map(map) if scope else map))
 
         if request.verb == "health":
-            return self.check_health(self.now_ns, reply)
+            return self.check_health(self.now_ns, lambda h: reply(h if isinstance(h, BusKVError) else unshaped(h)))
         if request.verb == "samples":
             return reply(views.samples(self, request.since_s))
         if request.verb == "stats":
             stats = views.stats(self, self.suspicions.shown())
-            return reply(scope.filter_stats(stats, self.map) if scope else stats)
+            return reply(unshaped(scope.filter_stats(stats, self.map) if scope else stats))
         return on_map(self.map.public()) if request.cached else self._map_reader.read(on_map)
 
-    def check_health(self, now_ns: int, reply: Reply) -> None:
+    def check_health(self, now_ns: int, reply: Callable[[Health | BusKVError], None]) -> None:
         """Reply to `health` when both the map's store and the other nodes have been checked."""
         self.now_ns = now_ns
         if self._presence.is_full:

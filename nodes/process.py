@@ -8,7 +8,7 @@ import logging
 import secrets
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.core.disk import Mark
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import ReplicaRow
     from bus_kv.core.machine import Span
+    from bus_kv.protocol.status import Health
     from bus_kv.runtime.nats_bus import MapStore
 
 log = logging.getLogger("bus_kv.node")
@@ -243,11 +244,11 @@ class NodeProcess:
     async def _why_not_ready(self, stop: asyncio.Event) -> list[str]:
         if stop.is_set() or not self._machine.is_running:
             return ["it is stopping" if stop.is_set() else "it is starting"]
-        replies: asyncio.Queue[dict[str, Any] | BusKVError] = asyncio.Queue()
+        replies: asyncio.Queue[Health | BusKVError] = asyncio.Queue()
         self._machine.check_health(self._clock.now_ns(), replies.put_nowait)
         self._driver.wake()
         health = await replies.get()
-        return [health.message] if isinstance(health, BusKVError) else health["not_ready"]
+        return [health.message] if isinstance(health, BusKVError) else health.not_ready
 
     def _service(self) -> Service:
         options, subjects = self._options, self._subjects

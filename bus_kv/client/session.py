@@ -19,8 +19,9 @@ from bus_kv.errors import BusKVError, Conflict, Forbidden, OutcomeUnknown, Overl
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, Sizes
-from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor
+from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import decode_change
+from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, parse_request_id
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
@@ -304,7 +305,7 @@ class Session(Router):
     def _on_map_reply(self, body: bytes | None, now_ns: int) -> None:
         try:
             fields = None if body is None else decode_cbor(body)
-            new = None if fields is None or "code" in fields else from_public(fields)
+            new = None if fields is None or "code" in fields else from_public(shaped(fields, PublicMap))
         except UNREADABLE:
             return
         self._map_request = None

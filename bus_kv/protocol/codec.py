@@ -235,6 +235,12 @@ def shaped(value: Any, shape: type[T]) -> T:
         raise MalformedRequest(str(error).replace("$.", "")) from None
 
 
+def unshaped(value: msgspec.Struct) -> dict[str, Any]:
+    """Convert a struct to the fields of a body. This inverts `shaped`."""
+    fields: dict[str, Any] = msgspec.to_builtins(value, builtin_types=(bytes,))
+    return fields
+
+
 # ---- trace contexts ----
 
 TRACE_HEADER = "traceparent"

@@ -6,8 +6,8 @@ a keyspace, assigned to one group; a cluster may have thousands.
 A ShardMap is immutable. A changed map takes effect when a coordinator's compare-and-set stores it, and has the next
 `map_version`. `last_epoch` is the counter for numbers that must never repeat, such as epochs and keyspace numbers.
 
-The map has three wire forms: the public map for clients, the delta in `event.map`, and the JSON document in the
-store.
+The map has three wire forms: the public map for clients (public_map.py), the delta in `event.map`, and the JSON
+document in the store.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
 from bus_kv.knobs import REPLICATION_FACTOR_MAX, Knobs
-from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
+from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped, unshaped
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
+from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
 
 if TYPE_CHECKING:
@@ -267,13 +268,8 @@ class Keyspace:
     def token_of(self, key: bytes) -> bytes:
         return self.prefix + position_of(self.policy, key)
 
-    def public(self) -> dict[str, Any]:
-        return {
-            "policy": self.policy,
-            "replication_factor": self.replication_factor,
-            "consistency": self.consistency,
-            **({"min_copies": self.min_copies} if self.min_copies else {}),
-        }
+    def public(self) -> PublicKeyspace:
+        return PublicKeyspace(self.policy, self.replication_factor, self.consistency, self.min_copies)
 
 
 @dataclass(frozen=True, slots=True)
@@ -492,40 +488,22 @@ class ShardMap:
         """Return the next version of the map, with these fields replaced."""
         return replace(self, map_version=self.map_version + 1, **changes)
 
-    def public(self) -> dict[str, Any]:
+    def public(self) -> PublicMap:
         """Return the map as clients see it."""
-        shards = [shard for _, own in self._index.ordered.values() for shard in own]
-        staged = {
-            name: {"target": s.target, "since_ms": s.since_ms, "revealing": bool(s.reveal)}
-            for name, s in sorted(self.staged.items())
-        }
-        return {
-            "map_version": self.map_version,
-            "format": self.format,
-            "keyspaces": {name: k.public() for name, k in sorted(self.keyspaces.items())},
-            "groups": [public_group(self.groups[id]) for id in sorted(self.groups)],
-            "shards": self.public_shards(shards),
-            "nodes": [public_node(self.nodes[id]) for id in sorted(self.nodes)],
-            **({"settings": asdict(self.settings)} if self.settings else {}),
-            **({"staged": staged} if staged else {}),
-        }
+        return PublicMap(
+            map_version=self.map_version,
+            format=self.format,
+            keyspaces={name: k.public() for name, k in sorted(self.keyspaces.items())},
+            groups=[public_group(self.groups[id]) for id in sorted(self.groups)],
+            shards=self.public_shards(shard for _, own in self._index.ordered.values() for shard in own),
+            nodes=[public_node(self.nodes[id]) for id in sorted(self.nodes)],
+            settings=asdict(self.settings) if self.settings else {},
+            staged={n: PublicStaging(s.target, s.since_ms, bool(s.reveal)) for n, s in sorted(self.staged.items())},
+        )
 
-    def public_shards(self, shards: Iterable[Shard]) -> list[dict[str, Any]]:
-        """Return the shards with their groups' roles. A shard that is not OK is `frozen`, and `change` says why."""
-        roles = {id: _roles(group) for id, group in self.groups.items()}
-        return [
-            {
-                "id": s.id,
-                "keyspace": s.keyspace,
-                "start": s.start,
-                "end": s.end,
-                **roles[s.group],
-                "group": s.group,
-                **({} if s.state is ShardState.OK else {"state": "frozen", "change": str(s.state)}),
-                **({"taker": s.taker, "to": s.to} if s.taker or s.to else {}),
-            }
-            for s in shards
-        ]
+    def public_shards(self, shards: Iterable[Shard]) -> list[PublicShard]:
+        groups = {id: public_group(group) for id, group in self.groups.items()}
+        return [_public_shard(shard, groups[shard.group]) for shard in shards]
 
 
 Owner = TypeVar("Owner", Shard, Stretch)
@@ -538,25 +516,16 @@ def _owner(index: tuple[list[bytes], list[Owner]] | None, position: bytes) -> Ow
     return found if found.end is None or position < found.end else None
 
 
-def from_public(fields: dict[str, Any]) -> ShardMap:
-    """Build a client's map from the CBOR reply to `map`. Raises KeyError, TypeError or ValueError."""
-    groups = {
-        g["id"]: Group(
-            g["id"],
-            g["epoch"],
-            "",
-            tuple(Member(node, "") for node in g["members"]),
-            g["primary"],
-            GroupState(g["state"]),
-            factor=g["replication_factor"],
-        )
-        for g in fields["groups"]
-    }
-    shards = {s["id"]: shard_from_public(s) for s in fields["shards"]}
-    keyspaces = shaped(fields["keyspaces"], dict[str, Keyspace])
-    nodes = {node.id: node for node in shaped(fields["nodes"], list[Node])}
-    version, format = fields["map_version"], fields["format"]
-    return _checked(ShardMap(version, 0, "", keyspaces, groups, shards, nodes, format=format))
+def from_public(public: PublicMap) -> ShardMap:
+    """Build a client's map from the reply to `map`. Raises ValueError."""
+    groups = {}
+    for g in public.groups:
+        members = tuple(Member(node, "") for node in g.members)
+        groups[g.id] = Group(g.id, g.epoch, "", members, g.primary, GroupState(g.state), factor=g.replication_factor)
+    shards = {s.id: shard_from_public(unshaped(s)) for s in public.shards}
+    keyspaces = {name: shaped(unshaped(k), Keyspace) for name, k in public.keyspaces.items()}
+    nodes = {node.id: shaped(unshaped(node), Node) for node in public.nodes}
+    return _checked(ShardMap(public.map_version, 0, "", keyspaces, groups, shards, nodes, format=public.format))
 
 
 def shard_from_public(fields: dict[str, Any]) -> Shard:
@@ -592,39 +561,33 @@ def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
     )
 
 
-def public_node(node: Node) -> dict[str, Any]:
-    clock = {"clock_ahead_ms": node.clock_ahead_ms} if node.clock_ahead_ms else {}
-    return {
-        "id": node.id,
-        "incarnation": node.incarnation,
-        "state": str(node.state),
-        "zone": node.zone,
-        "weight": node.weight,
-        "release": node.release,
-        "formats": [*node.formats],
-        **clock,
-    }
+def public_node(n: Node) -> PublicNode:
+    return PublicNode(n.id, n.incarnation, n.state.value, n.zone, n.weight, n.release, n.formats, n.clock_ahead_ms)
 
 
-def public_group(group: Group) -> dict[str, Any]:
-    rare = {"move": group.move and [*group.move], "recovered": group.recovered}
-    rare["carries"] = group.carries and [*group.carries]
-    return {
-        "id": group.id,
-        **_roles(group),
-        "replication_factor": group.factor,
-        **{name: value for name, value in rare.items() if value},
-    }
+def public_group(group: Group) -> PublicGroup:
+    return PublicGroup(
+        id=group.id,
+        epoch=group.epoch,
+        state=group.state.value,
+        primary=group.primary,
+        members=[m.node for m in group.members],
+        learners=[m.node for m in group.learners],
+        replication_factor=group.factor,
+        move=group.move,
+        recovered=group.recovered,
+        carries=group.carries,
+    )
 
 
-def _roles(group: Group) -> dict[str, Any]:
-    return {
-        "epoch": group.epoch,
-        "state": str(group.state),
-        "primary": group.primary,
-        "members": [m.node for m in group.members],
-        "learners": [m.node for m in group.learners],
-    }
+def _public_shard(shard: Shard, group: PublicGroup) -> PublicShard:
+    roles = group.epoch, group.state, group.primary, group.members, group.learners
+    public = PublicShard(shard.id, shard.keyspace, shard.start, shard.end, *roles, group.id)
+    if shard.state is not ShardState.OK:
+        public.state, public.change = "frozen", shard.state.value
+    if shard.taker or shard.to:
+        public.taker, public.to = shard.taker, shard.to
+    return public
 
 
 # ---- changes ----
@@ -646,9 +609,8 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
 
     `writers` distinguishes maps with the same version, which can exist after the store has lost changes (R10).
     """
-    shards = new.public_shards(changed_records(old.shards, new.shards).values())
-    for shard in shards:
-        shard |= _rare(new.shards[shard["id"]])
+    changed = new.public_shards(changed_records(old.shards, new.shards).values())
+    shards = [unshaped(shard) | _rare(new.shards[shard.id]) for shard in changed]
     return {
         "map_version": new.map_version,
         "format": new.format,
@@ -662,7 +624,7 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "removed_groups": _removed(old.groups, new.groups),
         "shards": shards,
         "removed": _removed(old.shards, new.shards),
-        "nodes": [*map(public_node, changed_records(old.nodes, new.nodes).values())],
+        "nodes": [unshaped(public_node(node)) for node in changed_records(old.nodes, new.nodes).values()],
         "removed_nodes": _removed(old.nodes, new.nodes),
         "settings": new.settings and asdict(new.settings),
         "lost_epochs": new.lost_epochs,
@@ -673,7 +635,8 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
 
 def _delta_group(group: Group) -> dict[str, Any]:
     incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
-    return {**group_to_document(group), **_roles(group), "incarnations": incarnations}
+    roles = {"members": [m.node for m in group.members], "learners": [m.node for m in group.learners]}
+    return {**group_to_document(group), **roles, "incarnations": incarnations}
 
 
 def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.ranges import token_range
 from bus_kv.protocol.shard_map import GroupState
 from bus_kv.protocol.watch import BEGINNING, Cursor, Segment, scope_of
@@ -126,7 +127,7 @@ class _Cut:
             shards = map.ordered(name)
             bounds = [s.start for s in shards[1:] if keyspace.policy == "range" and not s.is_auto]
             keyspaces[name] = {
-                **keyspace.public(),
+                **unshaped(keyspace.public()),
                 "shards": len(shards),
                 "split_at": bounds,
                 "restored": bool(keyspace.is_restored),

@@ -16,7 +16,7 @@ from bus_kv.core.machine import Note, Publish, Warn, notes_of
 from bus_kv.core.operations import began_ms, operation_of, operations_in, summary
 from bus_kv.core.tracing import Tracer
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages import OperationKind
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, changed_records, public_group, public_node
 from bus_kv.subjects import is_id
@@ -162,10 +162,11 @@ class Operations:
 
 def _shown_by(map: ShardMap, view: ClusterView) -> dict[str, dict[str, Any]]:
     reports = {group.id: _report(group, view) for group in map.groups.values() if group.learners}
-    groups = [public_group(group) for _, group in sorted(map.groups.items())]
-    nodes = [public_node(node) for _, node in sorted(map.nodes.items())]
+    groups = [unshaped(public_group(group)) for _, group in sorted(map.groups.items())]
+    nodes = [unshaped(public_node(node)) for _, node in sorted(map.nodes.items())]
     firsts = [shards[0] for shards in (*map.moving.values(), *map.routes.values())]
-    operations = operations_in({"groups": groups, "nodes": nodes, "shards": map.public_shards(firsts)}, reports)
+    shards = [unshaped(shard) for shard in map.public_shards(firsts)]
+    operations = operations_in({"groups": groups, "nodes": nodes, "shards": shards}, reports)
     return {operation["id"]: operation for operation in operations if operation["kind"] in KINDS}
 
 

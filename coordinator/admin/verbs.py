@@ -25,7 +25,8 @@ from bus_kv.errors import (
     UnknownVerb,
 )
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.codec import decode_body, unshaped
+from bus_kv.protocol.public_map import ServedGroup
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.shard_map import (
     GroupState,
@@ -300,7 +301,7 @@ class Admin:
             now = map.groups.get(group.id)
             if now is None or (now.move != move and now.member(target.id) is None):
                 return None
-            return {**public_group(now), "id": fields["shard"], "group": group.id}
+            return {**unshaped(public_group(now)), "id": fields["shard"], "group": group.id}
 
         return check
 
@@ -467,7 +468,7 @@ class Admin:
             is_done = change(new) is new
             if is_done and "groups" in fields:
                 expedite_spare_groups(new, self._view)
-            return {"keyspace": name, **new.keyspaces[name].public(), **cluster} if is_done else None
+            return {"keyspace": name, **unshaped(new.keyspaces[name].public()), **cluster} if is_done else None
 
         change(map)  # raises for invalid values
         return self._change("config", named_keyspace(fields, map), _plain(change), check)
@@ -498,7 +499,7 @@ class Admin:
                 )
             if any(shard.state is not ShardState.OK for shard in shards):
                 return None
-            return {"keyspace": name, **keyspace.public(), "shards": [shard.id for shard in shards]}
+            return {"keyspace": name, **unshaped(keyspace.public()), "shards": [shard.id for shard in shards]}
 
         def exists(map: ShardMap) -> bool:
             return name in map.keyspaces and not map.keyspaces[name].is_deleted
@@ -607,7 +608,7 @@ def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:
     """Return both shards once the split is in the map. Raises PreconditionFailed."""
     left, new = map.shards.get(map.merged.get(whole.id, whole.id)), map.shard_at(whole.keyspace, at)
     if left is not None and new is not None and new.start == at:
-        return dict(zip(("shard", "new"), map.public_shards([left, new]), strict=True))
+        return dict(zip(("shard", "new"), [unshaped(s) for s in map.public_shards([left, new])], strict=True))
     if new is None or new.id != whole.id or new.state is ShardState.DELETED:
         raise PreconditionFailed(f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`")
     return None
@@ -616,7 +617,7 @@ def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:
 def _merged(left: str, right: str, map: ShardMap) -> dict[str, Any] | None:
     """Return the merged shard once the merge is in the map. Raises ShardUnknown."""
     if heir := map.shards.get(map.merged.get(right, "")):
-        return {"shard": map.public_shards([heir])[0]}
+        return {"shard": unshaped(map.public_shards([heir])[0])}
     for id in (left, right):
         if id not in map.shards:
             raise ShardUnknown(f"there is no shard {id!r} any more; see `bus-kv shards list`")
@@ -659,5 +660,4 @@ def _served(asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardM
     if group is None or group.state is not GroupState.ACTIVE or not as_wanted(group):
         return None
     public = public_group(group)
-    roles = {name: public[name] for name in ("epoch", "primary", "members", "learners")}
-    return {"id": asked, "group": id, **roles}
+    return unshaped(ServedGroup(asked, id, public.epoch, public.primary, public.members, public.learners))

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec import structs
+
 from bus_kv.errors import Forbidden, KeyspaceUnknown, MalformedRequest
 from bus_kv.protocol.batch import ABORT, TXN_STEP
 from bus_kv.protocol.requests import DataRequest, ImportRequest, InfoRequest, ReceiptRequest, ScanRequest
@@ -17,8 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from bus_kv.protocol.batch import Batch
+    from bus_kv.protocol.public_map import PublicMap
     from bus_kv.protocol.requests import Request
     from bus_kv.protocol.shard_map import ShardMap
+    from bus_kv.protocol.status import ClusterStats
 
 
 class Scope(NamedTuple):
@@ -84,16 +88,15 @@ class Scope(NamedTuple):
 
     # ---- replies that describe the cluster (K4) ----
 
-    def filter_map(self, public: dict[str, Any]) -> dict[str, Any]:
+    def filter_map(self, public: PublicMap) -> PublicMap:
         """Remove the other keyspaces from the reply to `map`. Their shard bounds are keys."""
-        keyspaces = {n: k for n, k in public["keyspaces"].items() if n == self.keyspace}
-        shards = [shard for shard in public["shards"] if shard["keyspace"] == self.keyspace]
-        others = {name: value for name, value in public.items() if name != "staged"}
-        return {**others, "keyspaces": keyspaces, "shards": shards}
+        keyspaces = {n: k for n, k in public.keyspaces.items() if n == self.keyspace}
+        shards = [shard for shard in public.shards if shard.keyspace == self.keyspace]
+        return structs.replace(public, keyspaces=keyspaces, shards=shards, staged={})
 
-    def filter_stats(self, stats: dict[str, Any], map: ShardMap) -> dict[str, Any]:
+    def filter_stats(self, stats: ClusterStats, map: ShardMap) -> ClusterStats:
         """Remove the other keyspaces from the reply to `stats`. A group's figures include them."""
         ids = {shard.id for shard in map.ordered(self.keyspace)}
-        shards = [shard for shard in stats["shards"] if shard["id"] in ids]
-        totals = {name: sum([shard[name] or 0 for shard in shards]) for name in ("keys", "bytes")}
-        return {**stats, **totals, "total_shards": len(shards), "shards": shards, "groups": []}
+        shards = [shard for shard in stats.shards if shard.id in ids]
+        keys, size = sum([s.keys or 0 for s in shards]), sum([s.bytes or 0 for s in shards])
+        return structs.replace(stats, keys=keys, bytes=size, total_shards=len(shards), shards=shards, groups=[])

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, TimeMs, decode_body, shaped
+from bus_kv.protocol.codec import Count, Id, TimeMs, decode_body, shaped, unshaped
 from nodes.status import reports as views
 
 if TYPE_CHECKING:
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 def shards(node: Context, keyspace: str | None) -> Rows:
     """Describe the shards of one keyspace or of all. Sizes and load are the primaries' last reports."""
     rows = []
-    for report in views.stats(node, [])["shards"]:
-        shard = node.map.shards[report["id"]]
+    for report in views.stats(node, []).shards:
+        shard = node.map.shards[report.id]
         if keyspace in (None, shard.keyspace):
             rows.append(
                 {
-                    **report,
+                    **unshaped(report),
                     "keyspace": shard.keyspace,
                     "shard": shard.id,
                     "start_key": shard.start,
                     "end_key": shard.end,
-                    "primary_node": report["primary"],
+                    "primary_node": report.primary,
                     "members": [member.node for member in node.map.groups[shard.group].members],
                     "group_id": shard.group,
                 }
@@ -39,9 +39,8 @@ def shards(node: Context, keyspace: str | None) -> Rows:
 def nodes(node: Context) -> Rows:
     primaries = Counter([group.primary for group in node.map.groups.values()])
     return [
-        {**report, "node": id, "weight": node.map.nodes[id].weight, "primaries": primaries[id]}
-        for report in views.stats(node, [])["nodes"]
-        for id in [report["id"]]
+        {**unshaped(n), "node": n.id, "weight": node.map.nodes[n.id].weight, "primaries": primaries[n.id]}
+        for n in views.stats(node, []).nodes
     ]
 
 

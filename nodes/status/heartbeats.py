@@ -18,6 +18,7 @@ from bus_kv.protocol.messages import (
     decode_suspicion,
 )
 from bus_kv.protocol.shard_map import settings_of
+from bus_kv.protocol.status import Suspect
 from nodes.context import TimedComponent
 from nodes.replication.local_log import Status
 from nodes.replication.log import KEEPALIVE_MISSES_MAX
@@ -291,13 +292,13 @@ class Suspicions(TimedComponent):
     def on_heartbeat(self, beat: Heartbeat) -> None:
         self._reports.pop(beat.node, None)
 
-    def shown(self) -> list[dict[str, Any]]:
+    def shown(self) -> list[Suspect]:
         """Return the recent reports about nodes that have sent no heartbeat since."""
         shown = []
         for id, (at_ns, report) in sorted(self._reports.items()):
             age_ms = (self._node.now_ns - at_ns) // MILLISECOND_NS
             if id in self._node.map.nodes and age_ms < SUSPICION_SHOWN_MS:
-                shown.append({"node": id, "age_ms": age_ms, **report})
+                shown.append(Suspect(id, age_ms, report["by"], report["reason"]))
         return shown
 
 

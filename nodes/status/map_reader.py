@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from bus_kv.core.machine import StoreGet
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable
@@ -12,9 +12,10 @@ from nodes.context import TimedComponent
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.protocol.public_map import PublicMap
     from nodes.context import Context
 
-    Respond: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
+    Respond: TypeAlias = Callable[[PublicMap | BusKVError], None]
 
 FETCH_PAUSE_NS = 50 * MILLISECOND_NS
 """Shortest interval between refreshes."""
@@ -100,7 +101,7 @@ class MapReader(TimedComponent):
             self._start_refresh()
         elif name == "read":
             waiters, self._waiters = self._waiters, []
-            result: dict[str, Any] | BusKVError = self._node.map.public()
+            result: PublicMap | BusKVError = self._node.map.public()
             if failure is not None:
                 result = ShardUnavailable(f"the map's store does not answer: {failure}")
             for respond in waiters:

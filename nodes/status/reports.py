@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, majority, settings_of
+from bus_kv.protocol.status import ClusterStats, GroupStats, Health, NodeStats, ReplicaStats, ShardStats, Suspect
 from nodes.status.heartbeats import heartbeat_of
 from nodes.status.readiness import why_not_ready
 
 if TYPE_CHECKING:
     from bus_kv.core.loads import Load
     from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+    from bus_kv.protocol.public_map import ShardStatus
     from bus_kv.protocol.shard_map import Group, Member, Node
     from nodes.context import Context
     from nodes.status.heartbeats import Beats
@@ -25,12 +27,8 @@ HOT_LOAD_MIN = 100
 """Operations per second below which HOT_FACTOR does not apply."""
 
 
-def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> dict[str, Any]:
-    """Return the health report. `serving` means that every group serves requests at QUORUM.
-
-    `warnings` are an operator's choices that weaken a guarantee or cost speed. They do not change the status.
-    `silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call.
-    """
+def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> Health:
+    """`silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call."""
     groups = node.map.groups.values()
     short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
     not_served = [reason for group in groups for reason in _primary_reasons(node, group, beats)]
@@ -48,20 +46,20 @@ def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Bea
         reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
     reasons += [store_trouble] if store_trouble else []
     reasons += node.payload.reasons(beats, node.now_ns)
-    return {
-        "status": "degraded" if reasons else "ok",
-        "reasons": reasons,
-        "warnings": [*_lowered_floors(node), *_subscription_limits(beats)],
-        "serving": not not_served,
-        "below_floor": [*short],
-        "node": node.config.id,
-        "not_ready": why_not_ready(node.config.id, node.map, beats, store_trouble),
-        "map_version": node.map.map_version,
-        "shards": len(node.map.shards),
-        "groups": len(node.map.groups),
-        "nodes": len(node.map.nodes),
-        "value_bytes_max": node.sizes.value,
-    }
+    return Health(
+        status="degraded" if reasons else "ok",
+        reasons=reasons,
+        warnings=[*_lowered_floors(node), *_subscription_limits(beats)],
+        serving=not not_served,
+        below_floor=[*short],
+        node=node.config.id,
+        not_ready=why_not_ready(node.config.id, node.map, beats, store_trouble),
+        map_version=node.map.map_version,
+        shards=len(node.map.shards),
+        groups=len(node.map.groups),
+        nodes=len(node.map.nodes),
+        value_bytes_max=node.sizes.value,
+    )
 
 
 def _lowered_floors(node: Context) -> list[str]:
@@ -191,27 +189,26 @@ def samples(node: Context, since_s: int) -> dict[str, Any]:
     }
 
 
-def stats(node: Context, suspects: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return totals and the latest report of every node, group and shard. `dropped` counts malformed messages."""
+def stats(node: Context, suspects: list[Suspect]) -> ClusterStats:
     beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
     replicas = Counter(m.node for group in node.map.groups.values() for m in (*group.members, *group.learners))
     nodes = [_node_stats(node, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
     groups = [_group_stats(node, group, beats) for group in node.map.groups.values()]
-    return {
-        "total_nodes": len(nodes),
-        "healthy_nodes": sum(n["state"] == "up" for n in nodes),
-        "total_shards": len(node.map.shards),
-        "total_groups": len(groups),
-        "keys": sum(s["keys"] or 0 for s in groups),
-        "bytes": sum(s["bytes"] or 0 for s in groups),
-        "map_version": node.map.map_version,
-        "average_latency_ms": _average_latency_ms(node),
-        "groups": groups,
-        "shards": _shard_stats(node, beats),
-        "nodes": nodes,
-        "suspects": suspects,
-        "dropped": node.dropped.counts,
-    }
+    return ClusterStats(
+        total_nodes=len(nodes),
+        healthy_nodes=sum(n.state == "up" for n in nodes),
+        total_shards=len(node.map.shards),
+        total_groups=len(groups),
+        keys=sum(s.keys or 0 for s in groups),
+        bytes=sum(s.bytes or 0 for s in groups),
+        map_version=node.map.map_version,
+        average_latency_ms=_average_latency_ms(node),
+        groups=groups,
+        shards=_shard_stats(node, beats),
+        nodes=nodes,
+        suspects=suspects,
+        dropped=node.dropped.counts,
+    )
 
 
 def _average_latency_ms(node: Context) -> float | None:
@@ -221,97 +218,80 @@ def _average_latency_ms(node: Context) -> float | None:
     return round(total_ns / requests / 1e6, 3) if requests else None
 
 
-def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> dict[str, Any]:
-    """Describe a node. `replicas` excludes those of groups that it has left."""
+def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> NodeStats:
     known = node.map.nodes[id]
-    return {
-        "id": id,
-        "state": str(known.state),
-        "trouble": "; ".join(_troubles(known, beat)) or None,
-        "zone": known.zone,
-        "version": beat.version if beat else None,
-        "replicas": replicas,
-        "operations": sum(s.operations for s in beat.groups) if beat else None,
-    }
+    return NodeStats(
+        id=id,
+        state=known.state.value,
+        trouble="; ".join(_troubles(known, beat)) or None,
+        zone=known.zone,
+        version=beat.version if beat else None,
+        replicas=replicas,
+        operations=sum(s.operations for s in beat.groups) if beat else None,
+    )
 
 
-def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, Any]]:
-    """Return the primaries' estimates per shard. A shard is hot above `split_load` or far above the average."""
-    shards: list[dict[str, Any]] = []
+def _shard_stats(node: Context, beats: Beats) -> list[ShardStats]:
+    shards = []
     for group in node.map.groups.values():
-        primary = group.member(group.primary)
-        report = _report(group, primary, beats) if primary else None
+        report = _report(group, group.member(group.primary), beats)
         sizes = report.shards if report else None
         for shard in node.map.shards_of(group.id):
-            numbers = (None, None, None) if sizes is None else sizes.get(shard.id, (0, 0, 0))
-            shards.append(
-                {
-                    "id": shard.id,
-                    "group": group.id,
-                    "primary": group.primary,
-                    "epoch": group.epoch,
-                    "state": str(group.state) if shard.state is ShardState.OK else "frozen",
-                    **dict(zip(("keys", "bytes", "operations"), numbers, strict=True)),
-                    "load": _rate(node.loads.of_shard(shard)),
-                }
-            )
-    mean = sum([shard["load"] or 0 for shard in shards]) / max(len(shards), 1)
+            keys, size, operations = (None, None, None) if sizes is None else sizes.get(shard.id, (0, 0, 0))
+            state: ShardStatus = group.state.value if shard.state is ShardState.OK else "frozen"
+            load = _rate(node.loads.of_shard(shard))
+            roles = group.id, group.primary, group.epoch
+            shards.append(ShardStats(shard.id, *roles, state, keys, size, operations, load, hot=False))
+    mean = sum([shard.load or 0 for shard in shards]) / max(len(shards), 1)
     busy = max(HOT_FACTOR * mean, HOT_LOAD_MIN)
     busy = min(settings_of(node.map, node.knobs).split_load or busy, busy)
-    return [{**shard, "hot": (shard["load"] or 0) > busy} for shard in shards]
+    for described in shards:
+        described.hot = (described.load or 0) > busy
+    return shards
 
 
 def _rate(load: Load | None) -> float | None:
     return None if load is None or load.operations_s is None else round(load.operations_s, 1)
 
 
-def _group_stats(node: Context, group: Group, beats: dict[str, Heartbeat]) -> dict[str, Any]:
-    primary = group.member(group.primary)
-    report = _report(group, primary, beats) if primary else None
+def _group_stats(node: Context, group: Group, beats: Beats) -> GroupStats:
+    report = _report(group, group.member(group.primary), beats)
     missing = _missing(node, group, beats)
-    return {
-        "id": group.id,
-        "primary": group.primary,
-        "epoch": group.epoch,
-        "state": str(group.state),
-        "members_wanted": _members_wanted(node, group),
-        "missing": missing,
-        "under_replicated": missing > 0,
-        "keys": report and report.keys,
-        "bytes": report and report.bytes,
-        "last_seq": report and report.last[1],
-        "commit_seq": report and report.commit_seq,
-        "flushed_seq": report and report.flushed,
-        "operations": report and report.operations,
-        "load": _rate(node.loads.of(group.id)),
-        "shards": len(node.map.shards_of(group.id)),
-        "replicas": [
-            *(_replica_stats(group, member, report, beats) for member in group.members),
-            *(_replica_stats(group, learner, report, beats) for learner in group.learners),
-        ],
-    }
+    return GroupStats(
+        id=group.id,
+        primary=group.primary,
+        epoch=group.epoch,
+        state=group.state.value,
+        members_wanted=_members_wanted(node, group),
+        missing=missing,
+        under_replicated=missing > 0,
+        keys=report.keys if report else None,
+        bytes=report.bytes if report else None,
+        last_seq=report.last[1] if report else None,
+        commit_seq=report.commit_seq if report else None,
+        flushed_seq=report.flushed if report else None,
+        operations=report.operations if report else None,
+        load=_rate(node.loads.of(group.id)),
+        shards=len(node.map.shards_of(group.id)),
+        replicas=[_replica_stats(group, member, report, beats) for member in (*group.members, *group.learners)],
+    )
 
 
-def _replica_stats(
-    group: Group, member: Member, primary: ReplicaReport | None, beats: dict[str, Heartbeat]
-) -> dict[str, Any]:
-    """Describe a replica from its last heartbeat. `lag` counts the committed operations that it lacks."""
+def _replica_stats(group: Group, member: Member, primary: ReplicaReport | None, beats: Beats) -> ReplicaStats:
     report = _report(group, member, beats)
-    role = "learner" if member in group.learners else "member"
-    return {
-        "node": member.node,
-        "role": "primary" if member.node == group.primary else role,
-        "status": report and report.status,
-        "last_seq": report and report.last[1],
-        "commit_seq": report and report.commit_seq,
-        "copied": report and report.copied,
-        "lag": max(primary.commit_seq - report.last[1], 0) if primary and report else None,
-    }
+    return ReplicaStats(
+        node=member.node,
+        role="primary" if member.node == group.primary else "learner" if member in group.learners else "member",
+        status=report.status if report else None,
+        last_seq=report.last[1] if report else None,
+        commit_seq=report.commit_seq if report else None,
+        copied=report.copied if report else None,
+        lag=max(primary.commit_seq - report.last[1], 0) if primary and report else None,
+    )
 
 
-def _report(group: Group, member: Member, beats: dict[str, Heartbeat]) -> ReplicaReport | None:
+def _report(group: Group, member: Member | None, beats: Beats) -> ReplicaReport | None:
     """Return a member's report of its replica, unless the node now has another disk (R8)."""
-    beat = beats.get(member.node)
-    if beat is None or beat.incarnation != member.incarnation:
+    if member is None or (beat := beats.get(member.node)) is None or beat.incarnation != member.incarnation:
         return None
     return beat.report(group.id)

@@ -9,7 +9,7 @@ from bus_kv.client.session import Session
 from bus_kv.core.machine import Publish, Received, Responded, SendRequest
 from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
+from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
 from bus_kv.protocol.shard_map import Keyspace, ShardMap
 from bus_kv.subjects import Subjects
 from tests.support.maps import a_group, a_map, members_of
@@ -56,7 +56,7 @@ class Client:
         self.session = Session("c", Subjects(), Knobs(), 1 << 20, lambda _, outcomes: self.outcomes.extend(outcomes))
         self.session.fetch_map(0)
         (asked,) = self.sent()
-        self.reply(asked, (map or shard_map(7)).public())
+        self.reply(asked, unshaped((map or shard_map(7)).public()))
 
     def sent(self) -> list[Sent]:
         effects = self.session.take_ready(self.now_ns).effects

@@ -18,6 +18,7 @@ from bus_kv.client.admin import min_copies_for, visible_keyspaces
 from bus_kv.client.queries import pages
 from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
+from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
@@ -180,7 +181,7 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, Settings
             call.out.note(f"created keyspace {name}")
             continue
         now, changes = existing[name], {"replication_factor": factor, "consistency": level}
-        is_initial = name == "default" and now.items() >= Keyspace().public().items()
+        is_initial = name == "default" and now.items() >= unshaped(Keyspace().public()).items()
         if is_initial and now | changes != now and not [e async for e in db.scan(limit=1)]:
             with contextlib.suppress(Forbidden, PreconditionFailed):
                 await db.admin("config", changes)

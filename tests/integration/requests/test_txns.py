@@ -10,6 +10,8 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.errors import Conflict
 from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined, shown_client
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.protocol.transactions import HOLD, Step
 from bus_kv.routing.router import shard_of
@@ -39,7 +41,7 @@ async def db(cluster: Cluster) -> AsyncIterator[Client]:
 
 
 async def shards(db: Client, *keys: str) -> str:
-    map = from_public(await db.map())
+    map = from_public(shaped(await db.map(), PublicMap))
     return ",".join(shard_of(key.encode(), "default", map).id for key in keys)
 
 

@@ -14,11 +14,12 @@ import msgspec.inspect as shape
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import messages, sql
 from bus_kv.protocol import transactions as t
-from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
+from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
 from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, RangesChange, ReplicaReport
+from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, token_range
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import (
@@ -249,7 +250,7 @@ def a_full_map(format: int) -> ShardMap:
 
 def _maps(format: int) -> dict[str, Sample]:
     map, empty = a_full_map(format), ShardMap(8)
-    public = from_public(decode_cbor(encode_cbor(map.public())))
+    public = from_public(shaped(decode_cbor(encode_cbor(unshaped(map.public()))), PublicMap))
     return {
         "map: document": Sample(
             json.dumps(to_document(map)).encode(), lambda text: from_document(json.loads(text)), map, json.loads
@@ -261,7 +262,10 @@ def _maps(format: int) -> dict[str, Sample]:
             json.loads,
         ),
         "map: public": Sample(
-            encode_cbor(map.public()), lambda body: from_public(decode_cbor(body)), public, decode_cbor
+            encode_cbor(unshaped(map.public())),
+            lambda body: from_public(shaped(decode_cbor(body), PublicMap)),
+            public,
+            decode_cbor,
         ),
     }
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.parametrize("format", range(FORMAT_OLDEST, FORMAT + 1))
 KEYED_BY_ID = (
     "keyspaces",
+    "staged",
     "groups",
     "shards",
     "nodes",

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.batch import KIND_NAMES, decode_batch
-from bus_kv.protocol.codec import decode_body, decode_cbor
+from bus_kv.protocol.codec import decode_body, decode_cbor, unshaped
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, decode_entry
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def _content(subject: str, fields: dict[str, Any]) -> str:
 
 def describe_map(known: ShardMap) -> str:
     """Describe the groups of a map, and the shards that are changing."""
-    fields = known.public()
+    fields = unshaped(known.public())
     shards = [shard for shard in fields["shards"] if "change" in shard or "to" in shard]
     return "; ".join([*map(_group, fields["groups"]), *map(_shard, shards)])
 

@@ -23,7 +23,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, decode_batch
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.codec import decode_cbor, encode_cbor, unshaped
 from bus_kv.protocol.shard_map import GroupState, ShardMap, delta
 from bus_kv.routing.pending import LATE_NS_MIN, PendingBatch
 from bus_kv.subjects import Subjects
@@ -525,7 +525,7 @@ def test_a_map_read_bypasses_the_cache_if_the_last_brought_nothing_new() -> None
         client.session.fetch_map(client.now_ns)
         (request,) = client.sent()
         asked.append(bool(decode_cbor(request.body).get("cached")))
-        client.reply(request, shard_map(version).public())
+        client.reply(request, unshaped(shard_map(version).public()))
     assert asked == [True, False, False, True]
 
 
@@ -605,7 +605,7 @@ def test_the_map_is_read_before_a_keyspace_is_reported_unknown() -> None:
     client.session.write(b.PUT, b"k", b"v", "put", client.now_ns, "young")
     (asked,) = client.sent()
     assert decode_cbor(asked.body) == {}
-    client.reply(asked, shard_map(7).public())
+    client.reply(asked, unshaped(shard_map(7).public()))
     client.later(100)
     assert isinstance(client.outcomes[0], KeyspaceUnknown)
 
@@ -648,7 +648,7 @@ def test_calls_and_map_reads_ignore_malformed_replies() -> None:
     for junk in (b"\x01", encode_cbor({"results": [5]})):
         client.session.step(Responded(fetch.correlation, junk), client.now_ns)
         client.session.step(Responded(call.correlation, junk), client.now_ns)
-    client.reply(fetch, shard_map(8).public())
+    client.reply(fetch, unshaped(shard_map(8).public()))
     client.reply(call, {"results": []})
     assert client.session.map is not None
     assert client.session.map.map_version == 8
@@ -663,7 +663,7 @@ def test_a_successor_ignores_replies_to_the_previous_session() -> None:
     client.session = client.session.successor("d")
     client.session.write(b.PUT, b"another", b"v", "put", client.now_ns)
     (asked,) = client.sent()
-    client.reply(asked, shard_map(7).public())
+    client.reply(asked, unshaped(shard_map(7).public()))
     (own,) = client.sent()
     created = {"batch": BatchReply(bytes([b.CREATED]), 3, 42).to_wire()}
     client.reply(late, created)

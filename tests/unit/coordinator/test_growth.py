@@ -6,7 +6,7 @@ import pytest
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.codec import encode_cbor, unshaped
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import Group, Member
 from coordinator.shards.layout import with_split
@@ -137,7 +137,7 @@ def test_automatic_splits_leave_room_in_the_map() -> None:
     world.put(range(1000), 200 * MB)
     world.settle()
     assert len(world.map.shards) > 20
-    assert len(encode_cbor(world.map.public())) < 10_000
+    assert len(encode_cbor(unshaped(world.map.public()))) < 10_000
 
 
 # ---- the split key ----

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.codec import encode_cbor, unshaped
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, prefix_of, token_range
 from bus_kv.protocol.shard_map import ShardState
 from coordinator.shards.ranges import reported_ranges, waiting_groups
@@ -114,7 +114,7 @@ def test_a_full_map_refuses_new_shards_and_has_room_for_deletions(stem: str) -> 
     replies = [cluster.ask("create_keyspace", keyspace=f"k{i}", split_at=bounds) for i in range(40)]
     cluster.settle()
     assert "create fewer shards" in replies[-1][0].message
-    assert len(encode_cbor(cluster.map.public())) <= MESSAGE_BYTES
+    assert len(encode_cbor(unshaped(cluster.map.public()))) <= MESSAGE_BYTES
     for name in [*cluster.map.keyspaces][1:]:
         cluster.ask("delete_keyspace", keyspace=name)
     cluster.settle()

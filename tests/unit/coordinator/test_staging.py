@@ -9,7 +9,7 @@ import pytest
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, apply_delta, delta, from_document, to_document
@@ -80,7 +80,7 @@ def test_format_1_refuses_staging_and_its_documents_have_no_new_field() -> None:
     (refusal,) = cluster.send("stage_keyspace", name=A, keyspace="k")
     assert "bus-kv upgrade finish" in refusal.message
     change = delta(replace(cluster.map, keyspaces={}), cluster.map)
-    for document in (to_document(cluster.map), change, cluster.map.public()):
+    for document in (to_document(cluster.map), change, unshaped(cluster.map.public())):
         assert b"stag" not in encode_json(document)
 
 

@@ -49,10 +49,10 @@ def test_health_stops_reporting_a_silent_group_once_it_is_deleted() -> None:
     missed = "group g1 does not answer: no responders"
     node = gateway.node
     beats = {"n4": heartbeat_of(node, [])}  # a roll call always includes the node itself
-    assert missed in health(node, node.gateway.peers.silent_groups, "", beats)["reasons"]
+    assert missed in health(node, node.gateway.peers.silent_groups, "", beats).reasons
     map = a_map(version=2, last_epoch=2)
     gateway.node.step(Stored(0, 1, to_document(map)), gateway.now_ns)
-    assert health(node, node.gateway.peers.silent_groups, "", beats)["serving"]
+    assert health(node, node.gateway.peers.silent_groups, "", beats).serving
 
 
 def test_a_late_reply_cancels_the_retry_that_is_about_to_be_sent() -> None:

@@ -117,4 +117,4 @@ def test_stats_omit_a_replica_that_awaits_removal() -> None:
     former = Former()
     former.read_map(WITHOUT)
     assert former.has_data
-    assert [node["replicas"] for node in stats(former.node, [])["nodes"]] == [1, 1, 0]
+    assert [node.replicas for node in stats(former.node, []).nodes] == [1, 1, 0]

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import strategies as st
 
-from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.format import FORMATS
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.ranges import position_of
@@ -132,7 +132,7 @@ def test_a_client_follows_a_delta(old: ShardMap, new: ShardMap, keys: list[bytes
     assert (followed.map_version, followed.keyspaces) == (read.map_version, read.keyspaces)
     for key in keys:
         told = [
-            [way[name] for name in ("id", "group", "epoch", "primary", "state")]
+            [way.id, way.group, way.epoch, way.primary, way.state]
             for map in (followed, read)
             for way in map.public_shards(filter(None, [map.shard_of("default", key)]))
         ]
@@ -161,7 +161,7 @@ def test_a_delta_names_what_changed_and_nothing_else() -> None:
 def test_the_public_map_matches_the_contract() -> None:
     nodes = [a_node("n1", NodeState.DOWN)]
     map = a_map(make_group("g1", 3), a_shard(end=b"\xff"), version=7, nodes=nodes)
-    assert json.loads(encode_json(map.public())) == {
+    assert json.loads(encode_json(unshaped(map.public()))) == {
         "map_version": 7,
         "format": map.format,
         "keyspaces": {"default": {"policy": "range", "replication_factor": 3, "consistency": "quorum"}},

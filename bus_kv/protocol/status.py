@@ -1,0 +1,128 @@
+"""The replies to `health` and `stats`. Each is the view of one node, built by nodes/status/reports.py.
+
+Fields are in wire order. Release 0.2.0 does not send those with a default. Readers ignore unknown fields.
+"""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from bus_kv.protocol.public_map import GroupStatus, NodeStatus, ShardStatus
+
+
+class Health(Struct, kw_only=True):
+    """The health of the cluster, as `node` sees it. `status` is "degraded" if there are `reasons`."""
+
+    status: Literal["ok", "degraded"]
+    reasons: list[str]
+    warnings: list[str] = []
+    """An operator's choices that weaken a guarantee or cost speed. They do not change the status."""
+    serving: bool
+    """Whether every shard accepts reads and writes at QUORUM."""
+    below_floor: list[str] = []
+    """The groups that have too few members for QUORUM."""
+    node: str
+    not_ready: list[str]
+    """Why this node is not yet a full member of its groups, so that no other node may be stopped."""
+    map_version: int
+    shards: int
+    groups: int
+    nodes: int
+    value_bytes_max: int
+
+
+class ReplicaStats(Struct):
+    """A replica, according to the last heartbeat of its node. The figures are None without one."""
+
+    node: str
+    role: Literal["primary", "member", "learner"]
+    status: str | None
+    last_seq: int | None
+    commit_seq: int | None
+    copied: float | None
+    """Fraction of the snapshot that a learner has fetched."""
+    lag: int | None
+    """The committed operations that it lacks."""
+
+
+class GroupStats(Struct, kw_only=True):
+    """A group. The figures from `keys` to `load` (operations per second) are None until its primary reports."""
+
+    id: str
+    primary: str
+    epoch: int
+    state: GroupStatus
+    members_wanted: int
+    missing: int | None = None
+    """The members that it lacks, or that are down or have another disk."""
+    under_replicated: bool
+    keys: int | None
+    bytes: int | None
+    last_seq: int | None
+    commit_seq: int | None
+    flushed_seq: int | None
+    operations: int | None
+    load: float | None
+    shards: int
+    replicas: list[ReplicaStats]
+
+
+class ShardStats(Struct):
+    """A primary's estimates for a shard. It is `hot` above `split_load`, or far above the average load."""
+
+    id: str
+    group: str
+    primary: str
+    epoch: int
+    state: ShardStatus
+    keys: int | None
+    bytes: int | None
+    operations: int | None
+    load: float | None
+    hot: bool
+
+
+class NodeStats(Struct):
+    """A node. `replicas` excludes those of groups that it has left."""
+
+    id: str
+    state: NodeStatus
+    trouble: str | None
+    zone: str | None
+    version: str | None
+    replicas: int
+    operations: int | None
+
+
+class Suspect(Struct):
+    """A node that was recently reported as silent, and has sent no heartbeat since."""
+
+    node: str
+    age_ms: int
+    by: str
+    reason: str
+
+
+class ClusterStats(Struct):
+    """Cluster totals, and the latest report of every node, group and shard."""
+
+    total_nodes: int
+    healthy_nodes: int
+    total_shards: int
+    total_groups: int
+    keys: int
+    bytes: int
+    map_version: int
+    average_latency_ms: float | None
+    """Mean request latency of the replying node since its start; None before its first request."""
+    groups: list[GroupStats]
+    shards: list[ShardStats]
+    nodes: list[NodeStats]
+    suspects: list[Suspect]
+    dropped: dict[str, int]
+    """The malformed messages that the replying node has dropped, by kind."""
+
+    @property
+    def under_replicated_shards(self) -> int:
+        """The number of shards whose group lacks a member."""
+        return sum(group.shards for group in self.groups if group.under_replicated)
