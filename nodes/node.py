@@ -38,7 +38,7 @@ from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat, to_wire
-from bus_kv.protocol.requests import ROUTED, VERBS, DataRequest, InfoRequest, SliceRequest, SqlRequest, parse_request
+from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import (
     NodeState,
     ShardMap,
@@ -49,6 +49,7 @@ from bus_kv.protocol.shard_map import (
     from_document,
     stored_map,
 )
+from bus_kv.protocol.verbs import VERBS, parse_request
 from bus_kv.protocol.watch import ChangesRequest
 from nodes.context import Context
 from nodes.dispatch import Control
@@ -382,7 +383,7 @@ class NodeMachine(Context):
     # ---- requests to any node: bkv.<verb> ----
 
     def _on_verb(self, message: Received) -> None:
-        if self.gateway.is_full and message.name in ROUTED:
+        if self.gateway.is_full and message.name in VERBS and VERBS[message.name].kind in ("operation", "routed"):
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
             self._effects += [refusal] if refusal else []
             return None
@@ -401,7 +402,7 @@ class NodeMachine(Context):
                 scope.set_keyspace(fields)
             request = parse_request(verb, fields, self.sizes)
             if scope is not None:
-                scope.check_request(request, self.map)
+                scope.check_request(verb, request, self.map)
         except BusKVError as error:
             return reply(error)
         if isinstance(request, InfoRequest):

@@ -17,8 +17,8 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
-from bus_kv.protocol.requests import VERBS
 from bus_kv.protocol.shard_map import stored_map
+from bus_kv.protocol.verbs import VERBS
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import NatsBus

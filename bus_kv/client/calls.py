@@ -9,18 +9,15 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX, Knobs, extra_time_ns
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.requests import OPERATIONS
+from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
 from bus_kv.routing.pending import Retried
 
 if TYPE_CHECKING:
     from bus_kv.routing.atomic import Collector
 
-WRITING_VERBS = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn")
 ADMIN_READING_VERBS = ("check", "cut", "failovers")
 ADMIN_TIMEOUT_NS = 12 * SECOND_NS
 """Longer than the 10 s that a coordinator may take to report a failure."""
-LONG_VERBS = ("changes", "sql")
-QUICK_VERBS = ("health", "map", "stats")
 QUICK_NS = 250 * MILLISECOND_NS
 """First timeout of a quick verb. It is short, because a delay means that NATS has chosen a paused node."""
 
@@ -67,7 +64,7 @@ class Call(Retried):
             self.attempt_ns = knobs.client_attempt_ms * MILLISECOND_NS if self.is_read else ADMIN_TIMEOUT_NS
             self.deadline_ns = self.began_ns + ADMIN_TIMEOUT_NS
             return
-        attempt_ns, timeout_ns = _timeouts_ns(verb, knobs)
+        attempt_ns, timeout_ns = _timeouts_ns(self.traits, knobs)
         if "piece" in fields:
             attempt_ns = timeout_ns
         if verb == "changes" and type(wait_ms := fields.get("wait_ms")) is int:
@@ -75,11 +72,20 @@ class Call(Retried):
         extra_ns = _transaction_time_ns(fields, size) if self.is_atomic else 0
         self.attempt_ns = attempt_ns + extra_ns
         self.deadline_ns = self.began_ns + (0 if self.only_node else timeout_ns + extra_ns)
-        self.is_long = verb in LONG_VERBS or extra_ns > 0
+        self.is_long = self.traits.kind == "poll" or extra_ns > 0
 
     @cached_property
     def body(self) -> bytes:
         return encode_cbor({**self.fields})
+
+    @property
+    def traits(self) -> Verb:
+        return OTHER_VERB if self.to_coordinator else VERBS.get(self.verb, OTHER_VERB)
+
+    @property
+    def is_write(self) -> bool:
+        """Whether the call changes keys under a request_id."""
+        return self.traits.access == "write"
 
     @property
     def is_atomic(self) -> bool:
@@ -91,13 +97,11 @@ class Call(Retried):
 
     @property
     def is_read(self) -> bool:
-        if self.to_coordinator:
-            return self.verb in ADMIN_READING_VERBS
-        return self.verb not in WRITING_VERBS
+        return self.verb in ADMIN_READING_VERBS if self.to_coordinator else not self.is_write
 
     @property
     def next_timeout_ns(self) -> int:
-        if self.verb in QUICK_VERBS and not (self.to_coordinator or self.only_node):
+        if self.traits.timeout == "quick" and not self.only_node:
             return min(self.attempt_ns, QUICK_NS << min(self.attempts, 2))
         return self.attempt_ns
 
@@ -126,13 +130,13 @@ def _final_result(call: Call, result: dict[str, Any]) -> dict[str, Any]:
     return call.final_error(from_body(result)).to_body() if "code" in result else result
 
 
-def _timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
+def _timeouts_ns(verb: Verb, knobs: Knobs) -> tuple[int, int]:
     """Return the timeouts of one attempt and of the call. An early retry of a slow verb would only add load."""
     timeout_ns = int(knobs.client_timeout_s * SECOND_NS)
-    if verb == "sql":
+    if verb.timeout == "sql":
         query_ns = (knobs.sql_timeout_ms + 3000) * MILLISECOND_NS
         return query_ns, query_ns + SECOND_NS  # so a silent node is followed by another one
-    if verb in ("history", "scan", "changes", "import"):
+    if verb.timeout == "page":
         page_ns = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
         return page_ns, max(timeout_ns, 2 * page_ns)
     return knobs.client_attempt_ms * MILLISECOND_NS, timeout_ns

@@ -53,8 +53,8 @@ from bus_kv.protocol.batch import LEFT_OUT, Sizes
 from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.requests import parse_request, parse_request_id
 from bus_kv.protocol.shard_map import from_public
+from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.router import shard_of
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.connection import ConnectOptions

@@ -10,7 +10,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.client import unfinished
-from bus_kv.client.calls import WRITING_VERBS, Call, NoCoordinator
+from bus_kv.client.calls import Call, NoCoordinator
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
 from bus_kv.client.unfinished import KeyRef, Unfinished, Write
 from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Responded, SendRequest
@@ -22,8 +22,9 @@ from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, parse_request_id
+from bus_kv.protocol.requests import CheckedTxn, DataRequest
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public
+from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
 from bus_kv.routing.router import UNREADABLE, Router, too_large
@@ -354,10 +355,11 @@ class Session(Router):
         self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "", node: str = ""
     ) -> Call:
         """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
-        if verb in WRITING_VERBS and "request_id" not in fields:
-            fields = {**fields, "request_id": self.new_request_id()}
         call = Call(verb, fields, handle, now_ns, trace, fields.get("request_id"), node)
-        if self._unfinished.writes and verb in WRITING_VERBS:  # a repeat must not wait for itself
+        if "request_id" not in fields and call.is_write:
+            call.request_id = self.new_request_id()
+            call.fields = {**fields, "request_id": call.request_id}
+        if self._unfinished.writes and call.is_write:  # a repeat must not wait for itself
             self._unfinished.remove(self._writes_of(call))
         if call.is_atomic and not node:
             call.collector = self._send_to_group(call, now_ns)
@@ -410,7 +412,7 @@ class Session(Router):
             return self._retry_call(call, _cancelled(), now_ns)
         if len(call.body) > self.sizes.message:
             return self._retry_call(call, too_large(self.sizes), now_ns)
-        if self._unfinished.keys and call.verb in WRITING_VERBS and not call.is_resolving:
+        if self._unfinished.keys and call.is_write and not call.is_resolving:
             keys = [key for keys in self._writes_of(call).values() for key in keys]
             if self._unfinished.schedule_blockers(keys):
                 return self._retry_call(call, _blocked(), now_ns)
@@ -508,7 +510,7 @@ class Session(Router):
             self._unfinished.add(unfinished.write_of_transaction(id, keys, self._keyspaces))
 
     def _note_unknown(self, call: Call) -> None:
-        if call.verb in WRITING_VERBS and not call.only_node:  # pieces use `leave_transaction`
+        if call.is_write and not call.only_node:  # pieces use `leave_transaction`
             self._unfinished.add(self._writes_of(call))
 
     def _writes_of(self, call: Call) -> dict[Write, list[KeyRef]]:

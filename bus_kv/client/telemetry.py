@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import bus_kv
 from bus_kv.errors import BusKVError
+from bus_kv.protocol.verbs import OTHER_VERB, VERBS
 
 if TYPE_CHECKING:
     import asyncio
@@ -79,7 +80,7 @@ class CallTracer:
 
     def begin_call(self, future: asyncio.Future[Any], verb: str, fields: dict[str, Any]) -> str:
         """Start the span of a verb. Requests for the cluster's status are not traced."""
-        if verb in ("health", "stats", "map", "samples"):
+        if VERBS.get(verb, OTHER_VERB).kind == "status":
             return ""
         more = {"db.query.summary": query_summary(fields.get("query"))} if verb == "sql" else {}
         return self.begin(future, verb, fields.get("keyspace", "default"), more=more)

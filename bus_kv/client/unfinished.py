@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from bus_kv.errors import BusKVError, Internal, from_body
 from bus_kv.protocol.batch import ABORT, CHECK, GET, Batch, split_batch
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.requests import DataRequest, ScanRequest, parse_request
+from bus_kv.protocol.requests import DataRequest, ScanRequest
 from bus_kv.protocol.transactions import home_of
+from bus_kv.protocol.verbs import parse_request
 from bus_kv.routing.atomic import Collector
 from bus_kv.routing.pending import PendingBatch
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from bus_kv.core.disk import Append, DiscardedRead, Drop, Flush, Load, LogRead, Query, Trim
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.protocol.verbs import OPERATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -45,7 +46,7 @@ class Received(Struct):
     """The rest of a request's subject, if it names a keyspace: `orders` or `orders.read`."""
 
 
-CALLS = frozenset({"get", "put", "delete", "incr", "touch"})
+CALLS = frozenset(OPERATIONS)
 """The verbs that arrive as `Calls`. A request with one of them is so cheap that an object would double its cost."""
 
 

@@ -1,1 +1,1 @@
-"""Defines what is sent and stored: requests, messages, log entries and the shard map. Read requests.py first."""
+"""Defines what is sent and stored: requests, messages, log entries and the shard map. Read verbs.py first."""

@@ -2,7 +2,7 @@
 
 The primary executes a command once and logs the result. Backups, the disk and a replay treat it as a put.
 
-To add a command, add a row to `COMMANDS` and describe its fields in requests.py.
+To add a command, add a row to `COMMANDS` and one to `VERBS` in verbs.py.
 """
 
 from __future__ import annotations

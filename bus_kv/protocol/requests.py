@@ -1,23 +1,17 @@
-"""The verbs of docs/reference/requests.md: parsing a body into a typed request, and formatting a result.
-
-A msgspec struct declares the fields, types and limits of each verb. The parsers add the rules that span fields.
-"""
+"""The parsed requests of clients, and the cursors of scans. verbs.py builds the requests from bodies."""
 
 from __future__ import annotations
 
-import re
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
-
-from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError, convert, structs
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv import knobs
-from bus_kv.errors import KeyspaceUnknown, KeyTooLarge, MalformedRequest, ShardUnknown, UnknownVerb
+from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply, Sizes
-from bus_kv.protocol.ranges import HASH_BYTES, position_of
+from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.watch import ChangesRequest
-from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,8 +20,6 @@ RequestId: TypeAlias = tuple[str, int]
 """(client, number)."""
 KeyRange: TypeAlias = tuple[bytes, bytes | None]
 """[start, end)"""
-
-_REQUEST_ID = re.compile(r"(?P<client>.{1,64}):(?P<number>[0-9]{1,20})\Z", re.DOTALL)
 
 
 @dataclass(slots=True)
@@ -45,6 +37,14 @@ class DataRequest:
     """Keyspace of each operation, if a transaction spans several."""
     piece: tuple[int, int] | None = None
     """(number, count) if this is one piece of a transaction that is larger than a message."""
+
+    def in_keyspaces(self, names: Sequence[str]) -> DataRequest:
+        """Set the keyspace of each operation, and return the request."""
+        if len({*names}) == 1:
+            self.keyspace = names[0]
+        else:
+            self.keyspaces = names
+        return self
 
 
 @dataclass(slots=True)
@@ -173,396 +173,9 @@ class SliceRequest:
         return f"{self.node}.{self.number}.{self.start}.{self.size}"
 
 
-PageRequest: TypeAlias = ScanRequest | HistoryRequest
-ShardRequest: TypeAlias = PageRequest | ReceiptRequest | ImportRequest
+ShardRequest: TypeAlias = ScanRequest | HistoryRequest | ReceiptRequest | ImportRequest
 """Requests that a gateway forwards without batching."""
 Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
-
-
-# ---- the fields of each verb ----
-# A default outside its field's limits, such as `ttl_ms = 0`, means that the field was omitted.
-
-_Key = Annotated[bytes, Meta(min_length=1, max_length=knobs.KEY_BYTES_MAX)]
-_Text = Annotated[str, Meta(min_length=1)]
-TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
-_Limit = Annotated[int, Meta(gt=0, le=knobs.SCAN_LIMIT_MAX)]
-_Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-VersionField = tuple[_Number, _Number]
-Amount = int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")]
-"""May be text, because CBOR without tags and many languages have no integers above 64 bits."""
-
-
-class _Common(Struct):
-    keyspace: _Text = "default"
-    consistency: Annotated[str, Meta(pattern=r"^(one|quorum|all)\Z")] = ""
-    request_id: _Text = ""
-
-
-class _Fields(Struct, forbid_unknown_fields=True):
-    pass
-
-
-class _Keyed(_Fields):
-    key: _Key
-
-
-class _Write(_Keyed, kw_only=True):
-    if_version: VersionField | UnsetType | None = UNSET
-
-
-class _Put(_Write):
-    value: bytes
-    ttl_ms: TtlMs = 0
-    if_absent: bool = False
-
-
-class _Touch(_Write):
-    ttl_ms: TtlMs | None
-
-
-class _Incr(_Write):
-    by: Amount = 1
-    ttl_ms: TtlMs = 0
-
-
-class _Batch(_Fields):
-    ops: list[Any]
-    atomic: bool = False
-
-
-class _DeletePrefix(_Fields):
-    prefix: bytes
-
-
-class _Txn(_Fields):
-    reads: list[Any] = []
-    ops: list[Any] = []
-    piece: tuple[int, int] | UnsetType = UNSET
-
-
-class _Read(_Keyed):
-    version: VersionField | None
-
-
-class _Cancel(_Keyed):
-    index: Annotated[int, Meta(ge=0, lt=knobs.OPS_MAX)] = 0
-
-
-class _Range(_Fields):
-    start: bytes = b""
-    end: bytes | UnsetType = UNSET
-
-    def bounds(self) -> KeyRange:
-        return self.start, None if self.end is UNSET else self.end
-
-
-class _Page(_Range):
-    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
-    reverse: bool = False
-    keys_only: bool = False
-    count_only: bool = False
-    export: tuple[VersionField, VersionField] | None = None
-
-    def request(self, keyspace: str, consistency: str | None) -> ScanRequest:
-        start, end = self.bounds()
-        if self.export:
-            return ScanRequest(keyspace, "quorum", start, end, export=self.export)
-        flags = self.reverse, self.keys_only, self.count_only
-        return ScanRequest(keyspace, consistency, start, end, self.limit, *flags)
-
-
-class _Scan(_Page):
-    prefix: bytes = b""
-    cursor: str | None = None
-
-
-class _ShardScan(_Page):
-    consistency: str | None = None
-    erase: list[Any] | None = None
-    keys: Any = None
-
-
-class _History(_Keyed):
-    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
-    cursor: Annotated[str, Meta(pattern=r"^\d+\.\d+\Z", max_length=39)] | None = None
-
-
-class _ShardHistory(_Keyed):
-    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
-    before: VersionField | None = None
-
-
-class _Changes(_Fields):
-    prefix: bytes = b""
-    key: bytes | UnsetType = UNSET
-    cursor: _Text | None = None
-    values: bool = False
-    wait_ms: Annotated[int, Meta(ge=0, le=knobs.WAIT_MS_MAX)] = 0
-    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
-    keys_only: bool = False
-    details: bool = False
-
-    def request(self, keyspace: str) -> ChangesRequest:
-        if self.prefix or self.key is not UNSET:
-            b.check_keys([self.prefix if self.key is UNSET else self.key])
-        if self.key and self.prefix:
-            raise MalformedRequest("changes has both key and prefix; keep one")
-        keys = (self.key, self.key + b"\0") if self.key else (self.prefix, prefix_end(self.prefix))
-        values = self.values and self.cursor is None
-        flags = self.keys_only, self.details
-        return ChangesRequest(keyspace, keys, self.cursor, values, self.wait_ms, self.limit, *flags)
-
-
-class _Import(_Fields):
-    start: bytes
-    rows: bytes
-
-
-class _Receipt(_Fields):
-    shard: _Text
-    version: VersionField
-
-    def request(self, keyspace: str, consistency: str | None) -> ReceiptRequest:
-        if not is_id(self.shard):
-            raise ShardUnknown(f"there is no shard {self.shard!r}")
-        # The keyspace's default does not apply: at ONE a single replica would speak for all.
-        return ReceiptRequest(keyspace, self.shard, self.version, consistency or "quorum")
-
-
-class _Sql(_Fields):
-    query: _Text = ""
-    cursor: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[0-9a-f]{32}\.[0-9]{1,9}\Z")] | None = None
-    format: Annotated[str, Meta(pattern=r"^(rows|arrow)\Z")] = "rows"
-
-
-class _Slice(_Fields):
-    slice: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[1-3][0-9]{18}(\.[0-9]{1,10}){2}\Z")]
-
-
-class _Samples(_Fields):
-    since_s: _Number = 0
-
-
-class _Map(_Fields):
-    cached: bool = False
-
-
-_OPERATIONS: dict[str, type[_Keyed]] = {"get": _Keyed, "put": _Put, "delete": _Write, "touch": _Touch, "incr": _Incr}
-OPERATIONS = tuple(_OPERATIONS)
-"""Operations that a batch may contain. Each is also a verb."""
-ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt", "import")
-"""Verbs that a gateway forwards to a group."""
-VERBS = (*ROUTED, "changes", "sql", "health", "stats", "map", "samples")
-VERBS_THAT_WRITE = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn", "cancel", "import")
-"""A read-only user may send every verb that is not listed here."""
-
-_EXPECTED = {
-    **dict.fromkeys(["key", "value", "start", "end", "prefix"], "text or bytes"),
-    **dict.fromkeys(["keyspace", "shard", "query"], "non-empty text"),
-    **dict.fromkeys(["version", "if_version", "before"], "[epoch, seq], two whole numbers"),
-    **dict.fromkeys(["if_absent", "atomic", "reverse", "keys_only"], "true or false"),
-    **dict.fromkeys(["values", "details"], "true or false"),
-    "wait_ms": f"a whole number of milliseconds from 0 to {knobs.WAIT_MS_MAX}",
-    "since_s": "a whole number of seconds since 1970",
-    "consistency": "one, quorum or all",
-    "request_id": "'<client>:<number>', a name of 1 to 64 characters and an unsigned 64-bit number",
-    "ttl_ms": f"a whole number of milliseconds from 1 to {knobs.TTL_MS_MAX}",
-    "limit": f"a whole number from 1 to {knobs.SCAN_LIMIT_MAX}",
-    "index": f"the index of an operation in its batch, below {knobs.OPS_MAX}",
-    "piece": f"[number, count], with 1 <= number <= count <= {knobs.TXN_PIECES_MAX}",
-    "format": "rows or arrow",
-    "by": "a decimal integer",
-    "cursor": "the cursor of the previous page",
-    "slice": "the slice of the previous reply",
-}
-"""Descriptions for error messages, where msgspec's own would not help a user."""
-
-Shape = TypeVar("Shape", bound=Struct)
-
-
-def _read(fields: Any, shape: type[Shape], what: str) -> Shape:
-    """Convert a map to its struct. Raises MalformedRequest, which names the field and `what`, or KeyTooLarge."""
-    try:
-        return convert(fields, shape, builtin_types=(bytes,))
-    except ValidationError as error:
-        problem, _, path = str(error).partition(" - at `$.")
-    if type(fields) is not dict or not all(type(name) is str for name in fields):
-        raise MalformedRequest(f"{what} must be a map with text field names")
-    if issubclass(shape, _Keyed) and type(fields.get("key")) is bytes:
-        b.check_keys([fields["key"]])
-    unknown = [name for name in fields if name not in shape.__struct_fields__]
-    if unknown and issubclass(shape, _Fields):
-        raise MalformedRequest(f"{what} has no field {unknown[0]!r}")
-    if missing := re.search(r"missing required field `(\w+)`", problem):
-        article = "" if missing[1] in ("ops", "ttl_ms") else "a "
-        raise MalformedRequest(f"{what} needs {article}{missing[1]}")
-    name = re.split(r"\W", path)[0]
-    advice = f"must be {_EXPECTED[name]}" if name in _EXPECTED else f"is invalid: {problem}"
-    raise MalformedRequest(f"{name} of {what} {advice}")
-
-
-def _without(fields: dict[str, Any], *names: str) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if name not in names}
-
-
-# ---- requests to any node ----
-
-
-def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
-    """Parse the body of `bkv.<verb>`. Raises a RequestError."""
-    if verb not in VERBS:
-        raise UnknownVerb(f"there is no verb {verb!r}; the verbs are {', '.join(VERBS)}")
-    keyspace, consistency, request_id = parse_common(body, verb)
-    fields = _without(body, *_Common.__struct_fields__)
-    if "slice" in fields:
-        node, *numbers = _read(fields, _Slice, "this request").slice.split(".")
-        return SliceRequest(node, *map(int, numbers))
-    match verb:
-        case "scan":
-            return _scan(_read(fields, _Scan, verb), keyspace, consistency)
-        case "history":
-            history = _read(fields, _History, verb)
-            cursor = history.cursor
-            before = b.as_version([*map(int, cursor.split("."))]) if cursor else None
-            return HistoryRequest(keyspace, history.key, history.limit, before, consistency)
-        case "receipt":
-            return _read(fields, _Receipt, verb).request(keyspace, consistency)
-        case "import":
-            return ImportRequest(keyspace, **structs.asdict(_read(fields, _Import, verb)))
-        case "changes":
-            return _read(fields, _Changes, verb).request(keyspace)
-        case "sql":
-            return _sql(_read(fields, _Sql, verb), body.get("keyspace"))
-        case "health" | "stats" | "map" | "samples":
-            shape = {"map": _Map, "samples": _Samples}.get(verb, _Fields)
-            return InfoRequest(verb, **structs.asdict(_read(fields, shape, verb)))
-
-    request = DataRequest(verb, keyspace, consistency, request_id, Batch(b"", []))
-    if verb in _OPERATIONS:
-        _add_operation(request.batch, verb, fields, verb)
-    elif verb == "batch":
-        batch = _read(fields, _Batch, verb)
-        if any(type(op) is dict and op.get("op") == "delete_prefix" for op in batch.ops):
-            return _delete_prefix(batch.ops, request)
-        request.batch = parse_operations(batch.ops)
-        request.batch.atomic = batch.atomic
-    elif verb == "txn":
-        _add_txn(request, _read(fields, _Txn, verb))
-    else:
-        request.batch = _cancel(fields, request_id)
-    b.check_values([value for value in request.batch.values if value is not None], sizes.value)
-    if len(request.batch) > sizes.operations:
-        raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
-    return request
-
-
-def _sql(sql: _Sql, keyspace: str | None) -> SqlRequest:
-    if not (sql.query or sql.cursor):
-        raise MalformedRequest("sql needs a query")
-    return SqlRequest(sql.query, keyspace, sql.cursor or "", sql.format == "arrow")
-
-
-def parse_common(body: dict[str, Any], what: str) -> tuple[str, str | None, RequestId | None]:
-    """Return (keyspace, consistency, request_id), ignoring other fields. Raises MalformedRequest, KeyspaceUnknown."""
-    common = _read(body, _Common, what)
-    if not is_id(common.keyspace):
-        raise KeyspaceUnknown(f"there is no keyspace {common.keyspace!r}")
-    request_id = parse_request_id(common.request_id) if common.request_id else None
-    return common.keyspace, common.consistency or None, request_id
-
-
-def parse_request_id(text: Any) -> RequestId:
-    match = _REQUEST_ID.match(text) if type(text) is str else None
-    if match is None or int(match["number"]) > knobs.NUMBER_MAX:
-        raise MalformedRequest(f"request_id must be {_EXPECTED['request_id']}")
-    return match["client"], int(match["number"])
-
-
-def parse_operations(operations: Any) -> Batch:
-    """Parse the field `ops` into a batch without an identity. Raises MalformedRequest, KeyTooLarge."""
-    if type(operations) is not list or not 0 < len(operations) <= knobs.OPS_MAX:
-        raise MalformedRequest(f"ops must be a list of 1 to {knobs.OPS_MAX} operations")
-    batch = Batch(b"", [])
-    for i, operation in enumerate(operations):
-        what = f"operation {i}"
-        if type(operation) is not dict or operation.get("op") not in OPERATIONS:
-            raise MalformedRequest(f"{what} must be a map with an op: {', '.join(OPERATIONS)}")
-        try:
-            _add_operation(batch, operation["op"], _without(operation, "op"), what)
-        except KeyTooLarge as error:
-            raise KeyTooLarge(f"{what}: {error.message}") from None
-    return batch
-
-
-def _add_operation(batch: Batch, verb: str, fields: dict[str, Any], what: str) -> None:
-    operation = _read(fields, _OPERATIONS[verb], what)
-    i, value = len(batch.keys), None
-    if isinstance(operation, _Write) and operation.if_version is not UNSET:
-        batch.conditions[i] = operation.if_version
-    if isinstance(operation, _Put):
-        value = operation.value
-        if operation.if_absent:
-            if i in batch.conditions:
-                raise MalformedRequest(f"{what} has both if_absent and if_version; keep one")
-            batch.conditions[i] = None
-    elif isinstance(operation, _Incr):
-        value = str(operation.by).encode()
-    if ttl_ms := fields.get("ttl_ms"):
-        batch.ttls_ms[i] = ttl_ms
-    batch.kinds += b.KINDS[verb].to_bytes()
-    batch.keys.append(operation.key)
-    batch.values.append(value)
-
-
-def _cancel(fields: dict[str, Any], request_id: RequestId | None) -> Batch:
-    """Return the ABORT that uses up the identity of the cancelled request."""
-    if request_id is None:
-        raise MalformedRequest("cancel needs the request_id of the request to cancel")
-    cancel = _read(fields, _Cancel, "cancel")
-    return Batch(bytes([b.ABORT]), [cancel.key], indexes=[cancel.index])
-
-
-def _delete_prefix(operations: list[Any], request: DataRequest) -> ScanRequest:
-    if len(operations) > 1:
-        raise MalformedRequest("delete_prefix must be the only operation of its batch")
-    prefix = _read(_without(operations[0], "op"), _DeletePrefix, "delete_prefix").prefix
-    if not prefix:
-        raise MalformedRequest("delete_prefix needs a prefix")
-    b.check_keys([prefix])
-    return ScanRequest(
-        request.keyspace,
-        request.consistency,
-        prefix,
-        prefix_end(prefix),
-        knobs.DELETE_PREFIX_KEYS_MAX,
-        keys_only=True,
-        erase=request.request_id or ("", 0),
-    )
-
-
-def _add_txn(request: DataRequest, txn: _Txn) -> None:
-    """Fill in a transaction: an atomic batch that starts with one CHECK for each read."""
-    if txn.piece is not UNSET:
-        if not 0 < txn.piece[0] <= txn.piece[1] <= knobs.TXN_PIECES_MAX:
-            raise MalformedRequest(f"piece must be {_EXPECTED['piece']}")
-        if request.request_id is None:
-            raise MalformedRequest("a transaction in pieces needs a request_id")
-        request.piece = txn.piece
-    items = [*txn.reads, *txn.ops]
-    if not 0 < len(items) <= knobs.OPS_MAX:
-        raise MalformedRequest(f"txn needs 1 to {knobs.OPS_MAX} reads and ops")
-    keyspaces = [item.pop("keyspace", request.keyspace) for item in items if type(item) is dict]
-    if not all(type(name) is str and is_id(name) for name in keyspaces):
-        raise MalformedRequest("keyspace of a read or an operation must be the name of a keyspace")
-    operations = parse_operations(txn.ops) if txn.ops else Batch(b"", [])
-    reads = [_read(read, _Read, f"read {i}") for i, read in enumerate(txn.reads)]
-    checks = Batch(bytes([b.CHECK]) * len(reads), [read.key for read in reads])
-    checks.conditions = {i: read.version for i, read in enumerate(reads)}
-    request.batch, request.reads = b.joined(checks, operations), len(reads)
-    if len({*keyspaces}) == 1:
-        request.keyspace = keyspaces[0]
-    else:
-        request.keyspaces = keyspaces
 
 
 class CheckedTxn(dict[str, Any]):
@@ -585,9 +198,7 @@ class CheckedTxn(dict[str, Any]):
             if "ttl_ms" in item:
                 ttls_ms[i] = item["ttl_ms"]
         batch = Batch(bytes(kinds), keys, values, conditions=conditions, ttls_ms=ttls_ms, atomic=True)
-        if len({*keyspaces}) == 1:
-            return DataRequest("txn", keyspaces[0], None, None, batch, len(reads))
-        return DataRequest("txn", keyspace, None, None, batch, len(reads), keyspaces)
+        return DataRequest("txn", keyspace, None, None, batch, len(reads)).in_keyspaces(keyspaces)
 
 
 # ---- scans and their cursors ----
@@ -596,22 +207,12 @@ _FORWARD, _REVERSE, _AT_KEY = "f", "r", "k"
 """The first character of a cursor. A position follows in hex, or a key after `_AT_KEY`."""
 
 
-def _scan(scan: _Scan, keyspace: str, consistency: str | None) -> ScanRequest:
-    request = scan.request(keyspace, consistency)
-    if scan.export and scan != _Scan(start=scan.start, end=scan.end, export=scan.export):
-        raise MalformedRequest("a scan with export takes only start and end")
-    if scan.prefix:
-        request.start = max(request.start, scan.prefix)
-        request.end = _lower_end(request.end, prefix_end(scan.prefix))
-    if scan.cursor is not None:
-        try:
-            kind, position = scan.cursor[:1], bytes.fromhex(scan.cursor[1:])
-        except ValueError:
-            kind, position = "", b""
-        if kind not in (_AT_KEY, _REVERSE if scan.reverse else _FORWARD):
-            raise MalformedRequest("cursor must come from a scan with the same fields")
-        request.cursor = kind, position
-    return request
+def parse_cursor(cursor: str, reverse: bool) -> tuple[str, bytes]:
+    """Return the kind of a scan's cursor, and its position or key. Raises MalformedRequest."""
+    with suppress(ValueError):
+        if cursor[:1] in (_AT_KEY, _REVERSE if reverse else _FORWARD):
+            return cursor[0], bytes.fromhex(cursor[1:])
+    raise MalformedRequest("cursor must come from a scan with the same fields")
 
 
 def locate(request: ScanRequest, policy: str) -> None:
@@ -626,12 +227,12 @@ def locate(request: ScanRequest, policy: str) -> None:
     if kind == _AT_KEY:
         position = position_of(policy, position) + (b"\0" if request.reverse else b"")
     if request.reverse:
-        request.end = _lower_end(request.end, position)
+        request.end = lower_end(request.end, position)
     else:
         request.start = max(request.start, position)
 
 
-def _lower_end(*ends: bytes | None) -> bytes | None:
+def lower_end(*ends: bytes | None) -> bytes | None:
     return min((end for end in ends if end is not None), default=None)
 
 
@@ -649,39 +250,6 @@ def make_cursor(request: ScanRequest, position: bytes) -> str:
 def cursor_at(key: bytes) -> str:
     """Return a cursor that resumes at this key, in either direction and under either policy."""
     return _AT_KEY + key.hex()
-
-
-# ---- requests to one group ----
-
-
-def parse_shard_scan(body: Any) -> ScanRequest:
-    """Parse the field `scan` of a shard request."""
-    scan = _read(_without_nulls(body), _ShardScan, "scan")
-    request = scan.request("default", scan.consistency)
-    if scan.keys is not None:
-        request.keys = _read(_without_nulls(scan.keys), _Range, "keys").bounds()
-    if scan.erase is not None:
-        request.erase = parse_request_id(":".join(map(str, scan.erase)))
-        prefix = request.start + (request.keys[0] if request.keys else b"")
-        if request.count_only or request.export or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
-            raise MalformedRequest("erase takes a start that is a key, and no count_only or export")
-        request.limit = min(request.limit, knobs.DELETE_PREFIX_KEYS_MAX)
-    return request
-
-
-def parse_shard_history(body: Any) -> HistoryRequest:
-    """Parse the field `history` of a shard request."""
-    history = _read(_without_nulls(body), _ShardHistory, "history")
-    return HistoryRequest("default", history.key, history.limit, history.before)
-
-
-def parse_shard_receipt(shard: str, version: Any) -> ReceiptRequest:
-    """Parse the field `receipt` of a shard request."""
-    return ReceiptRequest("default", shard, b.as_version(version))
-
-
-def _without_nulls(body: Any) -> Any:
-    return {k: v for k, v in body.items() if v is not None} if type(body) is dict else body
 
 
 # ---- results ----
@@ -718,8 +286,7 @@ def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) ->
 
 def within(request: ScanRequest, start: bytes, end: bytes | None) -> tuple[ScanRequest, bytes | None]:
     """Clip a scan to [start, end). Also return the position at which it continues, or None."""
-    ends = [bound for bound in (request.end, end) if bound is not None]
-    clipped = replace(request, start=max(request.start, start), end=min(ends, default=None))
+    clipped = replace(request, start=max(request.start, start), end=lower_end(request.end, end))
     if request.reverse:
         return clipped, clipped.start if clipped.start != request.start else None
     return clipped, clipped.end if clipped.end != request.end else None

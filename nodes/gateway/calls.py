@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from itertools import repeat
 from operator import attrgetter
-from typing import TYPE_CHECKING, Annotated, Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from msgspec import UNSET, Meta, MsgspecError, Struct, UnsetType, convert, json
+from msgspec import UNSET, Meta, MsgspecError, Struct, UnsetType, convert, defstruct, json
 
 from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.requests import Amount, TtlMs, VersionField  # noqa: TC001 (msgspec resolves them)
+from bus_kv.protocol.verbs import OPERATIONS, VERBS
 from bus_kv.routing.pending import Columns
 
 if TYPE_CHECKING:
@@ -25,39 +25,18 @@ if TYPE_CHECKING:
 
 NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
 
-T = TypeVar("T")
-"""The type of keys and values: text in JSON, or bytes."""
+
+def _body_type(verb: str, data: type[str | bytes]) -> type[Any]:
+    """Return a struct of the verb's own and common fields, whose key and value are text, as in JSON, or bytes."""
+    own = VERBS[verb].fields
+    fields: list[Any] = [(name, data) for name in ("key", "value") if name in own.__struct_fields__]
+    fields += [("consistency", Literal["one", "quorum", "all"], "")]
+    fields += [(name, Annotated[str, Meta(min_length=1)], "") for name in ("keyspace", "request_id")]
+    return defstruct(verb, fields, bases=(own,), kw_only=True, gc=False)
 
 
-class _Get(Struct, Generic[T], forbid_unknown_fields=True, gc=False, kw_only=True):
-    key: T
-    keyspace: Annotated[str, Meta(min_length=1)] = ""
-    consistency: Literal["one", "quorum", "all"] = ""  # type: ignore[assignment]  # omitted
-    request_id: Annotated[str, Meta(min_length=1)] = ""
-
-
-class _Delete(_Get[T], kw_only=True):
-    if_version: VersionField | UnsetType | None = UNSET
-
-
-class _Put(_Delete[T], kw_only=True):
-    value: T
-    ttl_ms: TtlMs = 0
-    if_absent: bool = False
-
-
-class _Touch(_Delete[T], kw_only=True):
-    ttl_ms: TtlMs | None
-
-
-class _Incr(_Delete[T], kw_only=True):
-    by: Amount = 1
-    ttl_ms: TtlMs = 0
-
-
-_SHAPES: dict[str, Any] = {"get": _Get, "put": _Put, "delete": _Delete, "touch": _Touch, "incr": _Incr}
-_DECODE_TEXT = {verb: json.Decoder(shape[str]).decode for verb, shape in _SHAPES.items()}
-_BINARY = {verb: shape[bytes] for verb, shape in _SHAPES.items()}
+_DECODE_TEXT = {verb: json.Decoder(_body_type(verb, str)).decode for verb in OPERATIONS}
+_BINARY = {verb: _body_type(verb, bytes) for verb in OPERATIONS}
 _UNDECODABLE = (MsgspecError, UnicodeError, RecursionError)
 _key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
     attrgetter, ("key", "value", "keyspace", "consistency", "request_id", "if_version", "if_absent", "ttl_ms")

@@ -89,13 +89,5 @@ def _assemble(pieces: Sequence[DataRequest]) -> DataRequest:
     """Join the pieces. The reply to the request will omit the results, which might exceed a message."""
     first, batch = pieces[0], joined(*[piece.batch for piece in pieces])
     keyspaces = [name for piece in pieces for name in piece.keyspaces or [piece.keyspace] * len(piece.batch)]
-    is_one = len({*keyspaces}) == 1
-    return DataRequest(
-        first.verb,
-        keyspaces[0] if is_one else first.keyspace,
-        first.consistency,
-        first.request_id,
-        batch,
-        len(batch),
-        () if is_one else keyspaces,
-    )
+    whole = DataRequest(first.verb, first.keyspace, first.consistency, first.request_id, batch, reads=len(batch))
+    return whole.in_keyspaces(keyspaces)

@@ -44,19 +44,8 @@ from bus_kv.errors import (
     WrongShard,
 )
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.batch import (
-    ABORT,
-    CLIENTS_FORMAT,
-    DECIDE,
-    HEADERS_BYTES,
-    KIND_NAMES,
-    TXN_STEP,
-    Batch,
-    BatchReply,
-    Sizes,
-    check_batch,
-    decode_batch,
-)
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import ABORT, DECIDE, TXN_STEP, Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import (
     CBOR_STARTS,
     Codec,
@@ -74,22 +63,17 @@ from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floo
 from bus_kv.protocol.messages import failure_headers
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
 from bus_kv.protocol.requests import (
-    VERBS,
     HistoryRequest,
     ImportRequest,
     ReceiptRequest,
     ScanRequest,
     ShardRequest,
     cursor_at,
-    parse_common,
-    parse_operations,
-    parse_shard_history,
-    parse_shard_receipt,
-    parse_shard_scan,
     result_of,
     within,
 )
 from bus_kv.protocol.transactions import check_steps, step_of
+from bus_kv.protocol.verbs import VERBS, parse_head, parse_operations, parse_shard_history, parse_shard_scan
 from bus_kv.subjects import is_id
 from nodes.groups.hand_over import check_given
 from nodes.groups.scope import Scope
@@ -106,7 +90,6 @@ if TYPE_CHECKING:
 
 REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""
-_ENDPOINTS = (*VERBS, "shard")
 _FORMS = ("ops", "batch", "scan", "history", "receipt", "import")
 _FIELDS = {
     *_FORMS,
@@ -179,7 +162,7 @@ class Requests:
     def _parse(self, fields: dict[str, Any], any_member: bool, reply_to: ReplyTo) -> tuple[str, str, Request]:
         """Return (group, keyspace, request). Raises BusKVError."""
         _check_fields(fields, any_member)
-        _, level, request_id = parse_common(fields, "a shard request")
+        head = parse_head(fields, "a shard request")
         node, shard = self._node, None
         if "shard" not in fields:
             group, keyspace = fields["group"], fields.get("keyspace", "")
@@ -195,17 +178,17 @@ class Requests:
             raw = fields["batch"]
             if type(raw) is not bytes:
                 raise MalformedRequest("batch is not a byte string")
-            request = Request(decode_batch(raw), raw, epoch, deadline_ns, self.reply, reply_to)
+            request = Request(b.decode_batch(raw), raw, epoch, deadline_ns, self.reply, reply_to)
             request.is_impatient = fields.get("impatient") is True
             return group, keyspace, request
 
         known = node.map.keyspaces.get(keyspace)
-        level = level or (known.consistency if known and "receipt" not in fields else "quorum")
+        level = head.consistency or (known.consistency if known and "receipt" not in fields else "quorum")
         trace = shaped(fields["trace"], TraceContext) if "trace" in fields else ""
         if "ops" in fields:
             batch = parse_operations(fields["ops"])
             batch.consistency, batch.atomic = level, fields.get("atomic", False)
-            batch.client, number = request_id or node.request_ids.next()
+            batch.client, number = head.request_id or node.request_ids.next()
             batch.numbers, batch.indexes = [number] * len(batch), [*range(len(batch))]
             batch.traces = [(0, len(batch), trace)] if trace else []
             reply_to.ops = (batch, node.map.shard_ids(keyspace, batch.keys))
@@ -214,7 +197,7 @@ class Requests:
 
         query: ShardRequest
         if "receipt" in fields:
-            query = parse_shard_receipt(group, fields["receipt"])
+            query = ReceiptRequest("default", group, b.as_version(fields["receipt"]))
         elif "history" in fields:
             query = parse_shard_history(fields["history"])
         elif "import" in fields:
@@ -242,9 +225,9 @@ class Requests:
         try:
             if request.query is None and not request.is_checked:
                 _check_batch(request, node.sizes)
-                if request.batch.clients and node.map.format < CLIENTS_FORMAT:
+                if request.batch.clients and node.map.format < b.CLIENTS_FORMAT:
                     # Older backups could not read the record. The sender may have a newer map than this node.
-                    raise WrongShard(f"a batch with clients needs format {CLIENTS_FORMAT}; read the map")
+                    raise WrongShard(f"a batch with clients needs format {b.CLIENTS_FORMAT}; read the map")
                 if request.batch.atomic and not request.batch.is_bundle and request.raw:
                     request.deadline_ns += request.batch.extra_time_ns  # as its sender does
             if scope is not None:
@@ -305,7 +288,7 @@ class Requests:
         """Record how the request is counted, and begin its span if it is traced."""
         batch, query = request.batch, request.query
         if query is None:
-            verb, level, count = KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch.keys)
+            verb, level, count = b.KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch.keys)
             contexts = [context for _, _, context in batch.traces] if batch.traces else []
         else:
             verb = "delete_prefix" if _deletes(request) else query.verb
@@ -398,7 +381,7 @@ class Requests:
             node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
 
     def _encode(self, to: ReplyTo, result: dict[str, Any]) -> bytes | BusKVError:
-        room = self._node.payload.own_bytes - HEADERS_BYTES
+        room = self._node.payload.own_bytes - b.HEADERS_BYTES
         room -= 0 if to.index is None else REPLY_OVERHEAD_BYTES
         if body := encode_fitting(to.codec, result, room):
             return body
@@ -426,7 +409,7 @@ class Requests:
         return messages
 
     def _count(self, endpoint: str, took_ns: int, failure: BusKVError | None) -> None:
-        name = endpoint if endpoint in _ENDPOINTS else "other"
+        name = endpoint if endpoint in VERBS or endpoint == "shard" else "other"
         self._node.endpoints[name].record(took_ns, failure)
 
     # ---- overload and timeouts ----
@@ -510,7 +493,7 @@ def _check_fields(fields: dict[str, Any], any_member: bool) -> None:
 
 def _check_batch(request: Request, sizes: Sizes) -> None:
     batch = request.batch
-    check_batch(batch, sizes)
+    b.check_batch(batch, sizes)
     if TXN_STEP in batch.kinds:
         check_steps(batch)
     if batch.kinds == bytes([DECIDE, ABORT]) and any(batch.values[1:]):
@@ -582,7 +565,7 @@ def _span_verb(batch: Batch) -> str:
         return step_of(batch, 0).kind
     if batch.kinds[0] == DECIDE:
         return "decide"
-    return KIND_NAMES[batch.kinds[0]] if len({*batch.kinds}) == 1 else "batch"
+    return b.KIND_NAMES[batch.kinds[0]] if len({*batch.kinds}) == 1 else "batch"
 
 
 def _first_traced_shard(map: ShardMap, keyspace: str, request: Batch | ShardRequest) -> str | None:

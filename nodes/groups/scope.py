@@ -12,7 +12,8 @@ from msgspec import structs
 
 from bus_kv.errors import Forbidden, KeyspaceUnknown, MalformedRequest
 from bus_kv.protocol.batch import ABORT, TXN_STEP
-from bus_kv.protocol.requests import DataRequest, ImportRequest, InfoRequest, ReceiptRequest, ScanRequest
+from bus_kv.protocol.requests import DataRequest, ReceiptRequest, SliceRequest
+from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import READ_ONLY, is_id
 
 if TYPE_CHECKING:
@@ -47,17 +48,17 @@ class Scope(NamedTuple):
                 maps = [item for item in items if type(item) is dict]
                 self._check_keyspaces([item["keyspace"] for item in maps if "keyspace" in item])
 
-    def check_request(self, request: Request, map: ShardMap) -> None:
-        """Refuse a forbidden write (K2), a receipt of another keyspace (K1), and samples (K4). Raises Forbidden."""
-        if isinstance(request, DataRequest):
-            self._check_writes(request.batch.has_writes)
-        elif isinstance(request, ScanRequest):
-            self._check_writes(request.erase is not None)
-        elif isinstance(request, ImportRequest):
-            self._check_writes(True)
-        elif isinstance(request, InfoRequest) and request.verb == "samples":
-            raise Forbidden("samples name keys of all keyspaces; use the subject without a keyspace")
-        elif isinstance(request, ReceiptRequest):
+    def check_request(self, verb: str, request: Request, map: ShardMap) -> None:
+        """Refuse a write on a read-only subject (K2), and what reveals other keyspaces (K1, K4). Raises Forbidden."""
+        if isinstance(request, SliceRequest):
+            return
+        if not VERBS[verb].has_keyspace:
+            raise Forbidden(f"{verb} name keys of all keyspaces; use the subject without a keyspace")
+        # A batch or a transaction may consist of reads.
+        self._check_writes(
+            request.batch.has_writes if isinstance(request, DataRequest) else VERBS[verb].access != "read"
+        )
+        if isinstance(request, ReceiptRequest):
             shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
             if shard is not None and shard.keyspace != self.keyspace:
                 raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")

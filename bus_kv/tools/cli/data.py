@@ -17,7 +17,7 @@ from bus_kv.client.queries import pages
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
 from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.requests import OPERATIONS, parse_request_id
+from bus_kv.protocol.verbs import OPERATIONS, parse_request_id
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, file_failure
 from bus_kv.tools.cli.output import show, version_text

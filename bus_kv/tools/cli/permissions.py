@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from bus_kv.protocol.requests import OPERATIONS, VERBS, VERBS_THAT_WRITE
+from bus_kv.protocol.verbs import OPERATIONS, VERBS
 from bus_kv.subjects import Subjects, in_keyspace, is_id, keyspace_inbox
 from bus_kv.tools.cli.command import Call, UsageError
 
@@ -30,7 +30,7 @@ ROLES = {
 }
 _COLUMNS = 120
 _NSC_FLAGS = {"allow-pub": "publish", "deny-pub": "publish_not", "allow-sub": "subscribe", "deny-sub": "subscribe_not"}
-_VERBS = [verb for verb in VERBS if verb != "samples"]
+_VERBS = [name for name, verb in VERBS.items() if verb.has_keyspace]
 """The verbs that work on the subjects of one keyspace."""
 
 
@@ -234,7 +234,7 @@ def keyspace_rights(options: ConnectOptions, keyspace: str, is_read_only: bool) 
     """
     subjects = Subjects(options.root)
     every = [*map(subjects.verb, _VERBS), subjects.verb("*", "*"), subjects.node_request("*")]
-    reading = [subjects.verb(v, n) for n in ("", "*") for v in _VERBS if v not in VERBS_THAT_WRITE]
+    reading = [subjects.verb(v, n) for n in ("", "*") for v in _VERBS if VERBS[v].access == "read"]
     publish = [in_keyspace(subject, keyspace) for subject in (reading if is_read_only else every)]
     publish += [in_keyspace(subject, keyspace, is_read_only=True) for subject in every]
     subscribe = [f"{options.inbox_prefix}.>", subjects.any_change(keyspace)]

@@ -13,7 +13,7 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import Forbidden, KeyspaceUnknown
-from bus_kv.protocol.requests import VERBS
+from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.clients import programs

@@ -10,8 +10,8 @@ import pytest_asyncio
 
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.requests import VERBS
 from bus_kv.protocol.transactions import ABORTED, SETTLE, Step
+from bus_kv.protocol.verbs import VERBS
 from bus_kv.protocol.watch import Cursor
 from tests.support.cluster import assert_failure, cluster_on, unique
 from tests.support.replicas import NO_DETECTION

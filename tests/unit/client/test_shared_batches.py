@@ -10,8 +10,9 @@ from bus_kv.errors import MalformedRequest, WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor
-from bus_kv.protocol.requests import CheckedTxn, ScanRequest, parse_shard_scan
+from bus_kv.protocol.requests import CheckedTxn, ScanRequest
 from bus_kv.protocol.shard_map import Keyspace
+from bus_kv.protocol.verbs import parse_shard_scan
 from nodes.gateway.pages import Page
 from tests.support.maps import a_deleted_range, a_group, a_map, a_shard
 from tests.support.session import Client, Sent

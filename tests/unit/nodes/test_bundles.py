@@ -11,7 +11,8 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes, joined
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_operations, parse_request
+from bus_kv.protocol.requests import CheckedTxn, DataRequest
+from bus_kv.protocol.verbs import parse_operations, parse_request
 from bus_kv.routing.pending import Columns
 from tests.support.state import tokens
 from tests.support.store import Alone

@@ -19,11 +19,10 @@ from bus_kv.protocol.requests import (
     cursor_at,
     locate,
     make_cursor,
-    parse_request,
-    parse_request_id,
     prefix_end,
 )
 from bus_kv.protocol.shard_map import GroupState, Member, to_document
+from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
