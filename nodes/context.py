@@ -32,12 +32,9 @@ from nodes.samples import Samples
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.disk import Drop, Flush, Load, LogRead, Mark, Query
-    from bus_kv.core.machine import Effect, ReadFailovers, Received
+    from bus_kv.core.disk import DiskQuery, Failed, Mark, Result
+    from bus_kv.core.machine import Effect, Received
     from bus_kv.subjects import Subjects
-
-    OnRows = Callable[[list[Any], str | None], None]
-    """Receives the rows of a disk query, or the reason for its failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,16 +135,18 @@ class Context:
         self._set_aside: list[str] = []
         """This turn's `Append.set_aside`."""
         self._ticket = 0
-        self._disk_queries: dict[int, OnRows] = {}
+        self._disk_queries: dict[int, Callable[[Any], None]] = {}
         """Disk queries in progress, by ticket."""
         self._correlation = 0
 
     # ---- the disk ----
 
-    def query_disk(self, query: Query | Flush | Load | Drop | LogRead | ReadFailovers, on_rows: OnRows) -> None:
-        """Submit an effect to the state or the log. `on_rows` receives the result."""
+    def query_disk(
+        self, query: DiskQuery[Result], on_result: Callable[[Result | Failed], None] = lambda _: None
+    ) -> None:
+        """Submit a query to the state or the log. A later turn calls `on_result`, exactly once."""
         query.ticket = self._next_ticket()
-        self._disk_queries[query.ticket] = on_rows
+        self._disk_queries[query.ticket] = on_result
         self._effects.append(query)
 
     def _next_ticket(self) -> int:

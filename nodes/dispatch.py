@@ -189,8 +189,8 @@ class Control:
         if replica is None or not is_same_disk or replica.log.promised != attempt:
             return reply(refusal("this replica is not in that epoch"))
         replica.note_fetch()
-        query = LogRead(0, replica.id, after, self._node.sizes.entry)
-        return self._node.query_disk(query, partial(reply_to_fetch, replica.log, attempt, after, reply))
+        query = LogRead(replica.id, after, self._node.sizes.entry)
+        return self._node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
 
     def _on_rolled_back(self, fields: dict[str, Any], reply: Reply) -> None:
         """Log the entries that a replica of the same epoch has discarded."""

@@ -11,10 +11,9 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
+from bus_kv.core.disk import Answered, Append, EntryRow, ReplicaRow, Truncation
 from bus_kv.core.machine import (
     REQUESTS,
-    Answered,
     AppendCompleted,
     AppendStalled,
     Calls,
@@ -191,8 +190,8 @@ class NodeMachine(Context):
             case Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
-            case Answered(ticket, rows, failure):
-                self._disk_queries.pop(ticket)(rows, failure)
+            case Answered(ticket, result):
+                self._disk_queries.pop(ticket)(result)
                 self._share_memory()  # an index that grows has flushes, or reads pages of keys
             case RowsWanted():
                 self.sql.on_rows_wanted(event)

@@ -1,30 +1,64 @@
 """The effects that a node's machine sends to its log and to its state (nodes/storage).
 
-An effect with a ticket completes with an event. "->" in a docstring describes the rows of that `Answered` event.
+Most are a `DiskQuery`, which declares its result. Results with many rows have plain tuples, for speed.
 """
 
 from __future__ import annotations
 
 import struct
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec import Struct
 
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping
 
     from bus_kv.protocol.imports import Import
     from bus_kv.protocol.logged import LoggedBatch
     from bus_kv.protocol.sql import Scan
 
-    Record: TypeAlias = tuple[bytes, int, int, int | None]
-    """(value, epoch, seq, expires_at)."""
-    Lineage: TypeAlias = tuple[tuple[int, int], ...]
-    """(epoch, seq) of opening entries, in log order."""
+Record: TypeAlias = tuple[bytes, int, int, int | None]
+"""(value, epoch, seq, expires_at). `expires_at` is a log time in milliseconds."""
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class DiskQuery(Generic[Result]):
+    """An effect that completes with one `Answered` event, which has a `Result` or `Failed`."""
+
+    ticket: int = field(default=0, kw_only=True)
+    """Assigned by `Context.query_disk`."""
+
+    def answer(self, result: Result | Failed) -> Answered:
+        return Answered(self.ticket, result)
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """Why a query has no result. A retry may succeed."""
+
+    reason: str
+    code: str = ""
+    """Only for `Sql`: the code of the error that the user gets."""
+
+
+@dataclass(slots=True)
+class Answered:
+    """The event that completes a `DiskQuery`."""
+
+    ticket: int
+    result: object
+
+
+class QueryDisk(Protocol):
+    """`Context.query_disk`. Pass a function or a lambda, because mypy does not check a `partial` as a callback."""
+
+    def __call__(self, query: DiskQuery[Result], on_result: Callable[[Result | Failed], None], /) -> None: ...
 
 
 # ---- the log ----
@@ -81,29 +115,29 @@ class ReplicaRow:
         return bool(mark.created == self.record.get("created", 0))
 
 
+class LogPage(NamedTuple):
+    nearest: tuple[int, int] | None
+    """The last position in the log whose epoch and seq are both at most those of `LogRead.after`."""
+    entries: list[EntryRow]
+    """Without a nearest position, they start at the beginning of the log."""
+
+
 @dataclass(slots=True)
-class LogRead:
-    """Read a group's log entries after the position `after` -> [have, entries].
+class LogRead(DiskQuery[LogPage]):
+    """Read a group's log entries after the position `after`, up to `bytes_max` in total but at least one."""
 
-    `have` is the last position in the log whose epoch and seq are both at most those of `after`. The entries total at
-    most `bytes_max`, but at least one is returned. If no such position exists, `have` is None and the read starts at
-    the beginning of the log.
-    """
-
-    ticket: int
     group: str
     after: tuple[int, int]
     bytes_max: int
 
 
 @dataclass(slots=True)
-class DiscardedRead:
-    """Delete a group's discarded entries up to row `reported`, and read the next ones -> [(row, EntryRow)…].
+class DiscardedRead(DiskQuery[list[tuple[int, EntryRow]]]):
+    """Delete a group's discarded entries up to row `reported`, and read the next ones with their row numbers.
 
     They are returned oldest first, up to `bytes_max` in total. The first one is returned regardless of its size.
     """
 
-    ticket: int
     group: str
     reported: int
     bytes_max: int
@@ -190,8 +224,8 @@ class Mark:
     keys: int = 0
     data_bytes: int = 0
     """Total size of values and tokens, without keyspace prefixes."""
-    lineage: Lineage = ()
-    """(epoch, seq) of every opening entry up to here."""
+    lineage: tuple[tuple[int, int], ...] = ()
+    """(epoch, seq) of every opening entry up to here, in log order."""
     ranges: Ranges = NO_TOKENS
     """The tokens that the group has (R11)."""
     ranges_version: int = 0
@@ -235,14 +269,26 @@ class ShardBounds(NamedTuple):
     shard: str
 
 
+Clients: TypeAlias = Sequence[tuple[str, int]]
+"""(client, highest request number), the least recent client first."""
+
+
+class Flushed(NamedTuple):
+    mark: Mark
+    """As stored: the state may have corrected its keys and bytes."""
+    part: Mark | None = None
+    """The mark of the part that the flush gives."""
+    clients: Clients = ()
+    """Those of the part that the flush takes."""
+
+
 @dataclass(slots=True)
-class Flush:
-    """Write a group's committed operations and its new mark in one transaction -> [stored mark].
+class Flush(DiskQuery[Flushed]):
+    """Write a group's committed operations and its new mark in one transaction. It is retried until it succeeds.
 
     A range that is gained without a hand-over starts empty.
     """
 
-    ticket: int
     group: str
     records: dict[bytes, Record | None]
     """The newest record of each written key. None for a deleted key."""
@@ -254,14 +300,14 @@ class Flush:
     """The tokens that the last entry removed from the group. Their records and history become invisible, and the
     state subtracts their keys and bytes from the mark."""
     gives: bool = False
-    """The lost rows and all request ids of the group become the part `mark.handed.part` -> [mark, mark of the part].
+    """The lost rows and all request ids of the group become the part `mark.handed.part`.
 
     The part's mark is `mark` with the ranges, keys and bytes of the hand-over, and without holds. `SnapshotRead`,
     `Load` and `Drop` accept the name of a part as `group`.
     """
     takes: bool = False
     """The group absorbs the records, history and request ids of the part `mark.handed.part`, and the state adds its
-    keys and bytes to the mark -> [mark, `ClientsOf` the part]."""
+    keys and bytes to the mark."""
     is_urgent: bool = False
     """A hand-over waits for this flush, so checkpoints and retention are postponed."""
     recount: bool = False
@@ -281,14 +327,17 @@ class Unread(Struct, frozen=True, gc=False):
         return self.value_bytes
 
 
+RecordRow: TypeAlias = tuple[bytes, bytes | Unread, int, int, int | None]
+"""(key, value, epoch, seq, expires_at)."""
+
+
 @dataclass(slots=True)
-class Lookup:
-    """Read records by key -> [(key, value, epoch, seq, expires_at)], in any order. Absent keys are omitted.
+class Lookup(DiskQuery[list[RecordRow]]):
+    """Read records by key, in any order. Absent keys are omitted.
 
     The records of `heads` have `Unread` as their value. The sender bounds the size of the values of `whole`.
     """
 
-    ticket: int
     group: str
     heads: list[bytes]
     whole: list[bytes]
@@ -299,27 +348,36 @@ HEAD = struct.Struct("5q")
 """The head of a record: value length, epoch, seq, expires_at or NEVER_MS, and position in the cache or 0."""
 
 
+class KeyPage(NamedTuple):
+    walk: int
+    end: bytes
+    """The page has all keys from the start of the first range up to here. This lies in that range or is its end."""
+    keys: list[bytes]
+    """Ascending."""
+    heads: bytes
+    """A packed `HEAD` for each key."""
+
+
 @dataclass(slots=True)
-class KeysIn:
-    """Read the first keys of these ranges -> [walk, end, ascending keys, their packed `HEAD`s].
+class KeysIn(DiskQuery[KeyPage]):
+    """Read up to `count` keys. With `walk` from the page before, they may have been read together with that page."""
 
-    The page has all keys from the start of the first range up to `end`, which lies in that range or is its end. They
-    are at most `count`. With `walk` from the page before, the keys may have been read together with that page.
-    """
-
-    ticket: int
     group: str
     ranges: Ranges
     count: int
     walk: int = 0
 
 
-@dataclass(slots=True)
-class RequestsOf:
-    """Read the logged batches that may contain some request numbers -> [(client, floor, highest number, [(numbers,
-    indexes, outcomes, digests, epoch, first, time_ms, returned values)…])], one row for each client of `spans`."""
+RunRow: TypeAlias = tuple[Sequence[int], Sequence[int], bytes, bytes, int, int, int, dict[int, bytes]]
+"""A logged batch: (numbers, indexes, outcomes, digests, epoch, first seq, time_ms, returned values)."""
+ClientRow: TypeAlias = tuple[str, int, int | None, Sequence[RunRow]]
+"""(client, floor, highest number, runs). The results of other numbers up to the floor are forgotten."""
 
-    ticket: int
+
+@dataclass(slots=True)
+class RequestsOf(DiskQuery[list[ClientRow]]):
+    """Read the logged batches that may contain some request numbers. Each client of `spans` gets one row."""
+
     group: str
     spans: list[tuple[str, int, int]]
     """(client, first number, last number)."""
@@ -327,12 +385,14 @@ class RequestsOf:
     """The clients whose highest number is wanted. It is None for the others, because it costs a second scan."""
 
 
-@dataclass(slots=True)
-class HistoryOf:
-    """Read up to `limit` versions of a key below `before`, newest first -> [(epoch, seq, op, value, time_ms, client,
-    number)]."""
+VersionRow: TypeAlias = tuple[int, int, str, bytes | None, int, str | None, int | None]
+"""(epoch, seq, op, value, time_ms, client, number)."""
 
-    ticket: int
+
+@dataclass(slots=True)
+class HistoryOf(DiskQuery[list[VersionRow]]):
+    """Read up to `limit` versions of a key below `before`, newest first."""
+
     group: str
     key: bytes
     before: tuple[int, int] | None
@@ -340,16 +400,25 @@ class HistoryOf:
     bytes_max: int
 
 
-@dataclass(slots=True)
-class ChangesRead:
-    """Read the oplog of `ranges` in the order of versions, after `after` and up to `last` -> [[Forgotten…], (epoch,
-    seq, token, value, kind, outcome, time_ms, expires_at)…].
+Details: TypeAlias = tuple[str | None, bool, str | None]
+"""(request id, whether it names a transaction, trace id)."""
+ChangeRow: TypeAlias = tuple[int, int, bytes, bytes | None, int, int, int, int | None, Details | None]
+"""(epoch, seq, token, value, kind, outcome, time_ms, expires_at, details if they are wanted)."""
 
-    The read ends after `limit` rows, or when their values reach `bytes_max`. `details` appends (request id, is_txn,
-    trace id) to each row. In a hash keyspace, `keys` is the range that the user's key must be in.
+
+class OplogPage(NamedTuple):
+    forgotten: list[Forgotten]
+    rows: list[ChangeRow]
+
+
+@dataclass(slots=True)
+class ChangesRead(DiskQuery[OplogPage]):
+    """Read the oplog of `ranges` in the order of versions, after `after` and up to `last`.
+
+    The read ends after `limit` rows, or when their values reach `bytes_max`. In a hash keyspace, `keys` is the range
+    that the user's key must be in.
     """
 
-    ticket: int
     group: str
     ranges: Ranges
     keys: tuple[bytes, bytes | None]
@@ -360,19 +429,15 @@ class ChangesRead:
     values: bool = True
     details: bool = False
 
-    def goes_on(self, rows: list[Any]) -> bool:
+    def goes_on(self, rows: list[ChangeRow]) -> bool:
         """Return whether more rows may follow `rows`."""
         return len(rows) >= self.limit or sum([len(row[3] or b"") for row in rows]) >= self.bytes_max
 
 
 @dataclass(slots=True)
-class Sql:
-    """Run a user's query in a separate process -> the pages of its result, as encoded replies.
+class Sql(DiskQuery[list[bytes]]):
+    """Run a user's query in a process that asks for rows with `RowsWanted`. Each page of the result is a reply."""
 
-    The process asks for rows with `RowsWanted`. A failure carries an error code and a message.
-    """
-
-    ticket: int
     query: str
     codec: str
     is_arrow: bool
@@ -396,20 +461,24 @@ class Feed:
 
 
 @dataclass(slots=True)
-class BeginRead:
-    """Begin a read transaction for the scans of an SQL query -> [{group: bounds of its tokens}]."""
+class BeginRead(DiskQuery[dict[str, list[bytes]]]):
+    """Begin a read transaction for the scans of an SQL query. The result has the bounds of each group's tokens."""
 
-    ticket: int
     read: str
     groups: list[str]
     lifetime_ms: int
 
 
-@dataclass(slots=True)
-class ReadChunk:
-    """Continue a scan -> [chunk or None at the end, whether the chunk ends a piece]. A chunk may be empty."""
+class ScanChunk(NamedTuple):
+    chunk: bytes | None
+    """None at the end of the scan. It may be empty before."""
+    ends_piece: bool
 
-    ticket: int
+
+@dataclass(slots=True)
+class ReadChunk(DiskQuery[ScanChunk]):
+    """Continue a scan."""
+
     read: str
     scan: int
     number: int
@@ -419,35 +488,46 @@ class ReadChunk:
 
 
 @dataclass(slots=True)
-class EndRead:
-    ticket: int
+class EndRead(DiskQuery[None]):
     read: str
 
 
+ChunkCursor: TypeAlias = tuple[str, int, int, Sequence[int | bytes | str] | None]
+"""Where a chunk of a snapshot begins: (table, section, number of sections, sort key of the row before)."""
+
+
+class StateChunk(NamedTuple):
+    table: str
+    chunk: bytes
+    following: ChunkCursor | None
+    """None after the last chunk."""
+
+
 @dataclass(slots=True)
-class SnapshotRead:
-    """Read a chunk of a group's state as of position `last` -> [table, chunk, next cursor or None at the end].
+class SnapshotRead(DiskQuery[StateChunk]):
+    """Read a chunk of a group's state as of position `last`.
 
     `cursor` is None for the first chunk. Later versions are omitted. Rows from a part have lower epochs, so they are
     included.
     """
 
-    ticket: int
     group: str
     last: tuple[int, int]
-    cursor: Any
+    cursor: ChunkCursor | None
     bytes_max: int
 
 
+class ExportChunk(NamedTuple):
+    rows: bytes
+    """A compressed Arrow IPC stream with the user's key, value, epoch, seq and expires_at, or empty."""
+    after: list[int] | None
+    """The version after which the next chunk begins, or None at the end."""
+
+
 @dataclass(slots=True)
-class Export:
-    """Read the first records of these tokens with versions in (after, until] -> [chunk, `after` of the next or None].
+class Export(DiskQuery[ExportChunk]):
+    """Read the first records with versions in (after, until] of some tokens, which belong to one keyspace."""
 
-    The chunk is a compressed Arrow IPC stream with key, value, epoch, seq and expires_at, or empty. Its keys are the
-    user's. The tokens belong to one keyspace.
-    """
-
-    ticket: int
     group: str
     ranges: Ranges
     after: tuple[int, int]
@@ -456,32 +536,29 @@ class Export:
 
 
 @dataclass(slots=True)
-class ClientsOf:
-    """List the LISTED_CLIENTS_MAX most recent clients, oldest first -> [(client, highest request number)]."""
+class ClientsOf(DiskQuery[Clients]):
+    """List the LISTED_CLIENTS_MAX most recent clients."""
 
-    ticket: int
     group: str
 
 
 @dataclass(slots=True)
-class SaveRecords:
-    """Export a group's records to Parquet files in the data directory, one per keyspace with records -> [paths]."""
+class SaveRecords(DiskQuery[list[str]]):
+    """Export a group's records to the data directory, one Parquet file per keyspace. The result has their paths."""
 
-    ticket: int
     group: str
     keyspaces: Mapping[bytes, str]
     """Prefix -> name. The file of any other keyspace is named after its number."""
 
 
 @dataclass(slots=True)
-class Load:
+class Load(DiskQuery[None]):
     """Write a chunk of a snapshot.
 
     A load without a table clears the group and begins the snapshot. A load with a mark completes it and makes it
     visible.
     """
 
-    ticket: int
     group: str
     table: str
     chunk: bytes
@@ -493,10 +570,9 @@ class Load:
 
 
 @dataclass(slots=True)
-class Drop:
+class Drop(DiskQuery[None]):
     """Remove a deleted group or a part from the state."""
 
-    ticket: int
     group: str
 
 
@@ -504,4 +580,5 @@ PointQuery: TypeAlias = (
     Lookup | KeysIn | RequestsOf | HistoryOf | SnapshotRead | Export | ClientsOf | SaveRecords | ChangesRead
 )
 ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
-Query: TypeAlias = PointQuery | Sql | Feed | ScanStep
+StateWrite: TypeAlias = Flush | Load | Drop
+StateEffect: TypeAlias = StateWrite | PointQuery | Sql | Feed | ScanStep

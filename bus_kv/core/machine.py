@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Append, DiscardedRead, Drop, Flush, Load, LogRead, Query, Trim
+from bus_kv.core.disk import Answered, Append, DiskQuery, Feed, Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.verbs import OPERATIONS
 
@@ -103,15 +103,6 @@ class Stored:
     document: dict[str, Any] | None = None
     failure: str | None = None
     conflict: bool = False
-
-
-@dataclass(slots=True)
-class Answered:
-    """The result of a disk effect: rows, or the reason for a failure. A later retry may succeed."""
-
-    ticket: int
-    rows: list[Any] = field(default_factory=list)
-    failure: str | None = None
 
 
 @dataclass(slots=True)
@@ -229,10 +220,8 @@ class StoreCas:
 
 
 @dataclass(slots=True)
-class ReadFailovers:
-    """Read the failover events that JetStream has kept. `Answered` has their bodies, oldest first."""
-
-    ticket: int
+class ReadFailovers(DiskQuery[list[bytes]]):
+    """Read the bodies of the failover events that JetStream has kept, oldest first."""
 
 
 @dataclass(slots=True)
@@ -300,13 +289,8 @@ Effect: TypeAlias = (
     | Note
     | Span
     | Trim
-    | Flush
-    | Load
-    | Drop
-    | LogRead
-    | DiscardedRead
-    | Query
-    | ReadFailovers
+    | Feed
+    | DiskQuery[Any]
 )
 
 

@@ -11,13 +11,12 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING, Any, Protocol
 
-from bus_kv.core.disk import DiscardedRead, LogRead, Trim
+from bus_kv.core.disk import DiscardedRead, Failed, LogRead, Trim
 from bus_kv.core.machine import (
     CALLS,
     PLAIN,
     REQUESTS,
     WEIGHT,
-    Answered,
     Calls,
     Halt,
     Inbox,
@@ -44,7 +43,7 @@ from bus_kv.runtime.nats_bus import BusError
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
-    from bus_kv.core.disk import Append, Flush, Query
+    from bus_kv.core.disk import Append, StateEffect
     from bus_kv.core.machine import Event, Machine
     from bus_kv.runtime.clock import Clock
     from bus_kv.runtime.frames import Messages
@@ -70,7 +69,7 @@ class DiskLog(Protocol):
 
 
 class State(Protocol):
-    def submit(self, effect: Flush | Query) -> None:
+    def submit(self, effect: StateEffect) -> None:
         """Queue an effect without blocking. The result is an `Answered` event."""
 
 
@@ -335,8 +334,8 @@ class Driver:
                 assert self._store is not None
                 call = self._store.cas(correlation, key, revision, document)
                 self._spawn(self._await_store(correlation, call))
-            case ReadFailovers(ticket):
-                self._spawn(self._read_failovers(ticket))
+            case ReadFailovers():
+                self._spawn(self._read_failovers(effect))
             case Subscribe():
                 self._subscribe(effect)
             case Halt():
@@ -388,12 +387,12 @@ class Driver:
         except Exception as error:
             self.offer(Stored(correlation, failure=repr(error)))
 
-    async def _read_failovers(self, ticket: int) -> None:
+    async def _read_failovers(self, query: ReadFailovers) -> None:
         assert self._failovers is not None
         try:
-            self.offer(Answered(ticket, [body for _, body in await self._failovers()]))
+            self.offer(query.answer([body for _, body in await self._failovers()]))
         except Exception as error:  # the machine waits for a result
-            self.offer(Answered(ticket, failure=str(error)))
+            self.offer(query.answer(Failed(str(error))))
 
     def _subscribe(self, effect: Subscribe) -> None:
         key, bus = (effect.channel, effect.name), self._bus_of(effect.channel)

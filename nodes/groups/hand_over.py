@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Drop, SaveRecords
+from bus_kv.core.disk import Drop, Failed, SaveRecords
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import ABORT, Batch
@@ -251,7 +251,7 @@ class HandOvers(TimedComponent):
     def _drop(self, name: str, mark: Mark, map: ShardMap) -> None:
         if self._node.parts.get(name) is mark and not self._is_needed(mark.handed, map):
             del self._node.parts[name]
-            self._node.query_disk(Drop(0, name), lambda _rows, _failure: None)
+            self._node.query_disk(Drop(name))
 
     def _unused_parts(self, map: ShardMap) -> list[str]:
         return [
@@ -305,11 +305,11 @@ class HandOvers(TimedComponent):
         """Save the records to files, because their new owner may have lost its disks. Return whether that is done."""
         node, key = self._node, (replica.id, replica.log.epoch)
 
-        def on_saved(paths: list[str], failure: str | None) -> None:
-            if failure is not None:
+        def on_saved(paths: list[str] | Failed) -> None:
+            if isinstance(paths, Failed):
                 self._save_retry_ns = node.now_ns + SAVE_RETRY_NS
                 del self._is_saved[key]
-                node.warn(f"recovery of group {replica.id} is blocked: {failure}; free disk space")
+                node.warn(f"recovery of group {replica.id} is blocked: {paths.reason}; free disk space")
                 return
             self._is_saved[key] = True
             if paths:
@@ -321,7 +321,7 @@ class HandOvers(TimedComponent):
         if key not in self._is_saved and node.now_ns >= self._save_retry_ns:
             self._is_saved[key] = False
             names = {keyspace.prefix: name for name, keyspace in node.map.keyspaces.items()}
-            query = SaveRecords(0, replica.id, names)
+            query = SaveRecords(replica.id, names)
             replica.store.flusher.barrier(lambda: node.query_disk(query, on_saved))
         return self._is_saved.get(key, False)
 

@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Drop, Load, Mark, SaveRecords
+from bus_kv.core.disk import DiskQuery, Drop, Failed, Load, Mark, Result, SaveRecords
 from bus_kv.core.machine import Note, Publish
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
@@ -81,12 +81,15 @@ class Membership(TimedComponent):
             node.replicas.try_use(group.id)  # the callback may change the replica
             callback(*result)
 
+        def query_disk(query: DiskQuery[Result], on_result: Callable[[Result | Failed], None]) -> None:
+            node.query_disk(query, partial(resume, on_result))
+
         def trace(name: str, context: TraceContext) -> None:
             span = node.tracer.begin(name, [context], {"bus_kv.group": group.id})
             node.when_durable(partial(node.tracer.end, span))
 
         environment = Environment(
-            query_disk=lambda query, on_rows: node.query_disk(query, partial(resume, on_rows)),
+            query_disk=query_disk,
             clock=partial(getattr, node, "now_ns"),  # unlike a lambda, this costs no Python call
             send=transport.send,
             request=lambda to, fields, on_reply: transport.request(to, fields, partial(resume, on_reply)),
@@ -144,8 +147,7 @@ class Membership(TimedComponent):
                 replica.log.promise(group.epoch, group.nonce)
                 # The log is emptied first. It restarts at the mark, so after a crash it still matches the state.
                 self.replace(replica, Mark(), (), replica.store.flusher.mark.last)
-                clear_state = Load(0, id, "", b"")
-                node.when_durable(partial(node.query_disk, clear_state, lambda _rows, _failure: None))
+                node.when_durable(partial(node.query_disk, Load(id, "", b"")))
 
     # ---- deletion: the group was deleted, or recovered without this replica ----
 
@@ -165,8 +167,7 @@ class Membership(TimedComponent):
             self.timers.stop(group)
             log.step_down("the group is deleted")
             if map.has_recovered_without(group, log.epoch):
-                query = SaveRecords(0, group, {k.prefix: name for name, k in map.keyspaces.items()})
-                self._node.query_disk(query, partial(self._on_saved, group))
+                self._set_aside(SaveRecords(group, {k.prefix: name for name, k in map.keyspaces.items()}))
             else:
                 self._delete(group, f"group {group} is deleted; deleting the local replica")
 
@@ -177,10 +178,13 @@ class Membership(TimedComponent):
             if group not in self._deleting and map.has_deleted(group, replica.log.epoch)
         ]
 
-    def _on_saved(self, group: str, paths: list[str], failure: str | None) -> None:
-        if failure is not None:
+    def _set_aside(self, query: SaveRecords) -> None:
+        self._node.query_disk(query, lambda paths: self._on_saved(query.group, paths))
+
+    def _on_saved(self, group: str, paths: list[str] | Failed) -> None:
+        if isinstance(paths, Failed):
             self._deleting.remove(group)
-            self._node.warn(f"the old replica of group {group} cannot be set aside: {failure}")
+            self._node.warn(f"the old replica of group {group} cannot be set aside: {paths.reason}")
             return self._node.fetch_map()  # the stored map triggers a retry
         where = f"; its records are in {', '.join(paths)}" if paths else ""
         self._node.warn(f"group {group} was recovered without the local replica{where}")
@@ -190,10 +194,10 @@ class Membership(TimedComponent):
         node = self._node
         node.replicas.remove(group)
         node.forget_replica(group, keep_entries)
-        node.when_durable(lambda: node.query_disk(Drop(0, group), partial(self._on_dropped, group)))
+        node.when_durable(lambda: node.query_disk(Drop(group), lambda failure: self._on_dropped(group, failure)))
         node.add_effect(Note(note))
 
-    def _on_dropped(self, group: str, _rows: list[Any], failure: str | None) -> None:
+    def _on_dropped(self, group: str, failure: Failed | None) -> None:
         assert failure is None, "the state retries a drop until it succeeds"
         self._deleting.remove(group)
         self._subscriptions.leave(group)

@@ -20,7 +20,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from bus_kv.core.disk import ClientsOf, Drop, Load, Mark, SnapshotRead, mark_of
+from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, Mark, SnapshotRead, StateChunk, mark_of
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages import checked_ranges
 from bus_kv.protocol.ranges import is_part
@@ -90,9 +90,9 @@ class Snapshots(TimedComponent):
         self.timers.stop(group)
         transfer = self._transfers.pop(group, None)
         if transfer and transfer.mark is not None:
-            self._node.query_disk(Load(0, group, "", b""), lambda _rows, _failure: None)
+            self._node.query_disk(Load(group, "", b""))
         if transfer and transfer.part:
-            self._node.query_disk(Drop(0, transfer.part), lambda _rows, _failure: None)
+            self._node.query_disk(Drop(transfer.part))
 
     def on_deadline(self, now_ns: int) -> None:
         for group in self.timers.pop_due(now_ns):
@@ -134,20 +134,18 @@ class Snapshots(TimedComponent):
         if mark is None:
             return reply({"type": "trimmed"})
         last = fields["last"] or (mark.epoch, mark.last)
-        query = SnapshotRead(0, part or replica.id, last, fields["place"], node.sizes.entry)
-        return node.query_disk(query, partial(self._send_chunk, replica, part, mark, reply))
+        query = SnapshotRead(part or replica.id, last, fields["place"], node.sizes.entry)
+        return node.query_disk(query, lambda read: self._send_chunk(replica, part, mark, reply, read))
 
-    def _send_chunk(
-        self, replica: Replica, part: str, mark: Mark, reply: Reply, rows: list[Any], failure: str | None
-    ) -> None:
+    def _send_chunk(self, replica: Replica, part: str, mark: Mark, reply: Reply, read: StateChunk | Failed) -> None:
         parts = self._node.parts
         if part and part not in parts:
             return reply({"type": "trimmed"})
         if not part and mark.handed != replica.store.ranges.handed:
-            failure = "a hand-over is in progress"
-        if failure is not None:
-            return reply(refusal(failure))
-        table, chunk, cursor = rows
+            read = Failed("a hand-over is in progress")
+        if isinstance(read, Failed):
+            return reply(refusal(read.reason))
+        table, chunk, cursor = read
         if not part:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
         return reply(
@@ -179,20 +177,20 @@ class Snapshots(TimedComponent):
         self.timers.stop(group)
         transfer.request_number += 1
         if is_part_gone:  # its gain is committed, so snapshots of the taker contain its rows
-            return self._queue(transfer, Drop(0, transfer.part), self._next_part)
+            return self._queue(transfer, Drop(transfer.part), self._next_part)
         return self._on_chunk(transfer, mark_of(reply["mark"]), reply)
 
     def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: dict[str, Any]) -> None:
         name = transfer.part or transfer.replica.id
         # A Load without a table clears the state, or completes it if it has a mark.
-        loads = [Load(0, name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
-        loads += [Load(0, name, reply["table"], reply["chunk"])] if mark.last else []
+        loads = [Load(name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
+        loads += [Load(name, reply["table"], reply["chunk"])] if mark.last else []
         transfer.cursor = reply["place"] if mark.last else None
         go_on = partial(self._write_chunk, transfer, loads, len(reply["chunk"]))
         if transfer.part and transfer.cursor:
             return go_on()
         if transfer.part:
-            return self._queue(transfer, *loads, Load(0, name, "", b"", mark), partial(self._on_part_written, mark))
+            return self._queue(transfer, *loads, Load(name, "", b"", mark), partial(self._on_part_written, mark))
 
         transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
         if transfer.mark is None:  # the first chunk: discard the log before touching the state
@@ -239,11 +237,11 @@ class Snapshots(TimedComponent):
             steps[0] = replace(chunks[0], later=[load.chunk for load in chunks[1:]])
         transfer.is_busy = True
         if isinstance(step := steps[0], Load | Drop):
-            return self._node.query_disk(step, partial(self._end_step, transfer))
+            return self._node.query_disk(step, lambda failure: self._end_step(transfer, failure))
         step(transfer)
-        return self._end_step(transfer, [], None)
+        return self._end_step(transfer, None)
 
-    def _end_step(self, transfer: _Transfer, _rows: list[Any], failure: str | None) -> None:
+    def _end_step(self, transfer: _Transfer, failure: Failed | None) -> None:
         transfer.steps.popleft()
         if failure is None:
             transfer.is_busy = False
@@ -269,19 +267,19 @@ class Snapshots(TimedComponent):
             return self._request_chunk(group)
         assert transfer.mark is not None
         if not transfer.mark.last:  # the source has flushed nothing, so its log is complete
-            return self._finish(transfer, [], None)
+            return self._finish(transfer, ())
         transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
-        return self._queue(transfer, Load(0, group, "", b"", transfer.mark), self._read_clients)
+        return self._queue(transfer, Load(group, "", b"", transfer.mark), self._read_clients)
 
     def _read_clients(self, transfer: _Transfer) -> None:
-        self._node.query_disk(ClientsOf(0, transfer.replica.id), partial(self._finish, transfer))
+        self._node.query_disk(ClientsOf(transfer.replica.id), lambda clients: self._finish(transfer, clients))
 
-    def _finish(self, transfer: _Transfer, clients: list[Any], failure: str | None) -> None:
+    def _finish(self, transfer: _Transfer, clients: Clients | Failed) -> None:
         """Start a replica on the new state. It fetches the log after the mark."""
         group = transfer.replica.id
         if self._transfers.get(group) is not transfer:
             return None
-        if failure is not None or not self._may_continue(transfer):
+        if isinstance(clients, Failed) or not self._may_continue(transfer):
             return self.abort(group)
         assert transfer.mark is not None
         assert group not in self.timers, "no request follows the last chunk"

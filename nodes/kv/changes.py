@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import ChangesRead
+from bus_kv.core.disk import ChangesRead, Failed
 from bus_kv.errors import Overloaded
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
@@ -18,7 +18,7 @@ from nodes.kv.recent import Keys
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from bus_kv.core.disk import Forgotten, Mark, Origin
+    from bus_kv.core.disk import ChangeRow, Forgotten, Mark, OplogPage, Origin
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.batch import Version
     from bus_kv.protocol.watch import Point, Read
@@ -83,13 +83,15 @@ class Changes:
             for respond in self._waiting.pop(read):
                 self.read(read, respond)
 
-        def on_rows(found: list[Any], failure: str | None) -> None:
+        def on_rows(page: OplogPage | Failed) -> None:
             result: dict[str, Any] | BusKVError
-            if failure is not None or losses != store.ranges.losses:
-                result = store.unavailable(failure or "a shard was moved or deleted")
+            if isinstance(page, Failed):
+                result = store.unavailable(page.reason)
+            elif losses != store.ranges.losses:
+                result = store.unavailable("a shard was moved or deleted")
             else:
-                forgotten, *rows = found
-                reached = tuple(rows[-1][:2]) if query.goes_on(rows) else query.last
+                forgotten, rows = page
+                reached = rows[-1][:2] if query.goes_on(rows) else query.last
                 missing = _missing(read, segments, mark, forgotten)
                 result = missing or _reply(store, read, segments, rows, reached)
             for respond in self._waiting.pop(read):
@@ -98,7 +100,6 @@ class Changes:
         if after >= (flushed.epoch, flushed.last):
             return store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
         query = ChangesRead(
-            0,
             store.group,
             tokens_of(read),
             read.keys,
@@ -122,7 +123,7 @@ def points_of(segments: Iterable[Segment]) -> list[Point]:
     return [point for _, _, point in segments if point is not None]
 
 
-def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Any], Version]:
+def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[ChangeRow], Version]:
     """Return the buffered writes of the watched keys after a version, and the position up to which they are read."""
     mark, keys = store.flusher.end, Keys.of(read.segments[0].start[:PREFIX_BYTES], read.keys)
     chunks, reached, writes = store.recent.chunks_after(after), (mark.epoch, mark.last), 0
@@ -135,11 +136,13 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Any],
     return rows, reached
 
 
-def _reply(store: Store, read: Read, segments: list[Segment], rows: Iterable[Any], reached: Version) -> dict[str, Any]:
+def _reply(
+    store: Store, read: Read, segments: list[Segment], rows: Iterable[ChangeRow], reached: Version
+) -> dict[str, Any]:
     """Build a reply from the rows up to `reached`, or from as many as fit. Skip those that were delivered (W1)."""
     mark, room = store.flusher.end, store.sizes.page
     changes: list[dict[str, Any]] = []
-    for epoch, seq, token, value, kind, outcome, time_ms, expires_at, *details in rows:
+    for epoch, seq, token, value, kind, outcome, time_ms, expires_at, details in rows:
         point = point_at(segments, token)
         if point is None or (epoch, seq) <= point[:2]:
             continue
@@ -147,7 +150,7 @@ def _reply(store: Store, read: Read, segments: list[Segment], rows: Iterable[Any
         change: dict[str, Any] = {"op": op, "key": key_in(token)}
         if op == "put" and not read.keys_only:
             change["value"] = value
-            room -= len(value)
+            room -= len(value or b"")
         room -= len(token) + CHANGE_BYTES + DETAILS_BYTES * read.details
         if changes and (len(changes) == read.limit or room < 0):
             reached = tuple(changes[-1]["version"])
@@ -155,7 +158,7 @@ def _reply(store: Store, read: Read, segments: list[Segment], rows: Iterable[Any
         change["version"], change["time"] = [epoch, seq], time_ms
         if op == "put" and expires_at is not None:
             change["expires_at"] = expires_at
-        if read.details:
+        if details is not None:
             request_id, is_txn, trace_id = details
             change["details"] = {
                 "op": b.KIND_NAMES[kind],

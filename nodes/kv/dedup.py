@@ -13,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.batch import DELETE_PREFIX, REPEATED
@@ -22,6 +22,7 @@ from bus_kv.protocol.logged import applied_count, returned_values
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from bus_kv.core.disk import ClientRow, RunRow
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.batch import Batch
     from bus_kv.protocol.logged import LoggedBatch
@@ -160,7 +161,7 @@ class _Client(Runs):
 class _Stored(Runs):
     """Some of a client's runs, read from disk. The results of other numbers up to `floor` are forgotten."""
 
-    def __init__(self, floor: int, highest: int | None, rows: Iterable[Any]) -> None:
+    def __init__(self, floor: int, highest: int | None, rows: Iterable[RunRow]) -> None:
         """Index the runs. If too many overlap, the rest count as forgotten."""
         self.floor, self.highest = floor, highest
         super().__init__()
@@ -174,8 +175,8 @@ class _Stored(Runs):
 class DiskRuns:
     """The result of a `RequestsOf`, by client. `flushes` dates the read (F3)."""
 
-    def __init__(self, rows: Iterable[Any], flushes: int) -> None:
-        self.clients = {id: _Stored(*row) for id, *row in rows}
+    def __init__(self, rows: Iterable[ClientRow], flushes: int) -> None:
+        self.clients = {id: _Stored(floor, highest, runs) for id, floor, highest, runs in rows}
         self.flushes = flushes
 
 

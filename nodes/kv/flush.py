@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Flush, Mark, Trim
+from bus_kv.core.disk import Failed, Flush, Mark, Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
@@ -23,6 +22,7 @@ from nodes.memory import Budget
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.core.disk import Flushed
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.imports import Import
     from bus_kv.protocol.logged import LoggedBatch
@@ -74,9 +74,9 @@ class Flusher:
         table: Table,
         ranges: Ownership,
         knobs: Knobs,
-        query_disk: Callable[[Any, Any], None],
+        send_flush: Callable[[Flush, Callable[[Flushed | Failed], None]], None],
         phase: float = 0.0,
-        on_handed: Callable[[Flush, Any], None] = lambda _flush, _result: None,
+        on_handed: Callable[[Flush, Flushed], None] = lambda _flush, _result: None,
     ) -> None:
         """Start at `mark`. `on_handed` receives the result of a flush that gives or takes a part.
 
@@ -94,7 +94,7 @@ class Flusher:
         """The number of replicas that share the node's limits."""
         self._group, self._ranges = group, ranges
         self._table, self._knobs = table, knobs
-        self._query_disk = query_disk
+        self._send_flush = send_flush
         self._waiting: deque[Committed] = deque()
         budget = Budget.of(knobs)
         self._unflushed_bytes_max = budget.unflushed_bytes
@@ -196,7 +196,6 @@ class Flusher:
         # A snapshot may lack rows that its source lost during the transfer, so keys are recounted at `whole_seq`.
         end, whole_seq = taken[-1].end, self.mark.whole_seq
         flush = Flush(
-            0,
             self._group,
             records,
             batches,
@@ -211,7 +210,7 @@ class Flusher:
             imports=[entry.imported for entry in taken if entry.imported],
         )
         self._is_urgent &= bool(self._waiting)
-        self._query_disk(flush, partial(self._on_flushed, flush))
+        self._send_flush(flush, lambda flushed: self._on_flushed(flush, flushed))
 
     def _take(self) -> tuple[list[Committed], int]:
         """Remove as many of the oldest entries as fit into one flush. Return them and their size."""
@@ -224,17 +223,17 @@ class Flusher:
             size += taken[-1].size
         return taken, size
 
-    def _on_flushed(self, flush: Flush, rows: list[Any], failure: str | None) -> None:
-        assert failure is None, "the disk retries a flush until it succeeds"
+    def _on_flushed(self, flush: Flush, flushed: Flushed | Failed) -> None:
+        assert not isinstance(flushed, Failed), "the disk retries a flush until it succeeds"
         self._busy = False
-        self.mark = mark = rows[0]
+        self.mark = mark = flushed.mark
         assert mark.last == flush.mark.last, "F1: the state is the log up to the mark"
         if flush.lost or flush.takes or flush.recount or flush.imports:
             self._correct_sizes(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
         self.bytes -= flush.size
         self._garbage.append(self._table.flushed())
         if flush.gives or flush.takes:
-            self._on_handed(flush, rows[1])
+            self._on_handed(flush, flushed)
         self._ranges.flushed(mark)
         reached = [on_done for last, on_done in self._barriers if last <= mark.last]
         self._barriers = [(last, on_done) for last, on_done in self._barriers if last > mark.last]

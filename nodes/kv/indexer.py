@@ -5,21 +5,21 @@ Gets and writes do not wait for it, because they can look their keys up on disk.
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from bus_kv.core.disk import KeysIn
+from bus_kv.core.disk import Failed, KeysIn
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.core.disk import KeyPage, QueryDisk
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.ranges import Ranges
     from nodes.kv.flush import Flusher
     from nodes.kv.ownership import Ownership
-    from nodes.kv.table import QueryDisk, Table
+    from nodes.kv.table import Table
 
 RETRY_NS = 100 * MILLISECOND_NS
 
@@ -57,17 +57,17 @@ class Indexer:
         ranges, mark = self._table.unindexed - self._ranges.stale - self._ranges.imported, self._flusher.mark
         if ranges and mark.last >= mark.whole_seq:
             self._is_reading = True
-            query = KeysIn(0, self._group, ranges, self._page_keys, walk)
-            self._query_disk(query, partial(self._on_page, ranges, self._table.range_changes))
+            query, range_changes = KeysIn(self._group, ranges, self._page_keys, walk), self._table.range_changes
+            self._query_disk(query, lambda page: self._on_page(ranges, range_changes, page))
         elif ranges and self._flusher.end.last >= mark.whole_seq and not self._flusher.is_awaited:
             self._flusher.barrier(lambda: None)
 
-    def _on_page(self, ranges: Ranges, range_changes: int, rows: list[Any], failure: str | None) -> None:
+    def _on_page(self, ranges: Ranges, range_changes: int, page: KeyPage | Failed) -> None:
         self._is_reading, table, walk = False, self._table, 0
-        if failure is not None:
+        if isinstance(page, Failed):
             self.retry_ns = self._clock() + RETRY_NS
         elif range_changes == table.range_changes:
-            walk, end, keys, heads = rows
+            walk, end, keys, heads = page
             table.fill(ranges[0], end, keys, heads)
         self.read_on(walk)
         waiting, self.waiting = self.waiting, []

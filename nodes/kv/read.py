@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.core.disk import Lookup, RequestsOf, Unread
+from bus_kv.core.disk import Failed, Lookup, RequestsOf, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, BatchReply
 from bus_kv.protocol.commands import COMMANDS
@@ -17,8 +16,9 @@ from nodes.kv.locks import held_by_another
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
+    from bus_kv.core.disk import ClientRow, QueryDisk, RecordRow
     from bus_kv.protocol.batch import Batch
-    from nodes.kv.table import Known, QueryDisk, Table
+    from nodes.kv.table import Known, Table
 
     Resume: TypeAlias = Callable[[str | None], None]
     """Receives the reason why the lookup failed, or None."""
@@ -179,18 +179,16 @@ class Loader:
         self._busy = True
         whole = {key: None for miss in taken for key in miss.whole}
         heads = {key: None for miss in taken for key in miss.heads if key not in whole}
-        lookup = Lookup(0, self._group, [*heads], [*whole])
-        self._query_disk(lookup, partial(self._on_rows, taken, lookup, self._table.range_changes))
+        lookup, range_changes = Lookup(self._group, [*heads], [*whole]), self._table.range_changes
+        self._query_disk(lookup, lambda rows: self._on_rows(taken, lookup, range_changes, rows))
 
-    def _on_rows(
-        self, taken: list[_Miss], lookup: Lookup, range_changes: int, rows: list[Any], failure: str | None
-    ) -> None:
+    def _on_rows(self, taken: list[_Miss], lookup: Lookup, range_changes: int, rows: list[RecordRow] | Failed) -> None:
         self._busy, table = False, self._table
-        if failure is None and range_changes == table.range_changes:
+        if not isinstance(rows, Failed) and range_changes == table.range_changes:
             table.loaded = {row[0]: row[1:] for row in rows}
             table.learn(dict.fromkeys(lookup.heads) | table.loaded)
         for miss in taken:
-            miss.resume(failure)
+            miss.resume(rows.reason if isinstance(rows, Failed) else None)
         table.loaded = {}
 
     def load_requests(
@@ -227,16 +225,17 @@ class Loader:
             else:
                 self._dedup_queries.append(wanted)
         spans = dict.fromkeys([span for wanted in taken for span in wanted.spans])
-        query = RequestsOf(0, self._group, [*spans], [id for wanted in taken for id in wanted.unlisted])
-        self._query_disk(query, partial(self._on_requests, taken, self._table.flushes))
+        query = RequestsOf(self._group, [*spans], [id for wanted in taken for id in wanted.unlisted])
+        flushes = self._table.flushes
+        self._query_disk(query, lambda rows: self._on_requests(taken, flushes, rows))
 
-    def _on_requests(self, taken: list[_DedupQuery], flushes: int, rows: list[Any], failure: str | None) -> None:
-        if failure is None and flushes != self._table.flushes:
+    def _on_requests(self, taken: list[_DedupQuery], flushes: int, rows: list[ClientRow] | Failed) -> None:
+        if not isinstance(rows, Failed) and flushes != self._table.flushes:
             self._table.reads_repeated = True
             self._dedup_queries = taken + self._dedup_queries
             return self._query_requests()
         self._query_requests()
-        result = failure or DiskRuns(rows, flushes)
+        result = rows.reason if isinstance(rows, Failed) else DiskRuns(rows, flushes)
         for wanted in taken:
             wanted.resume(result)
         return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import batch as b
@@ -20,6 +20,7 @@ from bus_kv.protocol.transactions import step_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from bus_kv.core.disk import ChangeRow, Details
     from bus_kv.protocol.batch import Version
     from bus_kv.protocol.logged import LoggedBatch
 
@@ -96,7 +97,7 @@ class Chunk:
         logged = self._batches[at][0]
         return logged.epoch, logged.first + number - self._firsts[at]
 
-    def row(self, number: int, details: bool) -> tuple[Any, ...]:
+    def row(self, number: int, details: bool) -> ChangeRow:
         """Return a write as a row of `ChangesRead`."""
         at = bisect_right(self._firsts, number) - 1
         (logged, applied), offset = self._batches[at], number - self._firsts[at]
@@ -111,12 +112,12 @@ class Chunk:
             logged.outcomes[i],
             logged.time_ms,
             None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms),
-            *(_details(batch, i) if details else ()),
+            _details(batch, i) if details else None,
         )
 
 
-def _details(batch: b.Batch, i: int) -> tuple[str | None, bool, str | None]:
-    """Return (request id, whether it names a transaction, trace id) of an operation, as the oplog has them."""
+def _details(batch: b.Batch, i: int) -> Details:
+    """Return the details of an operation, as the oplog has them."""
     client, number = batch.client_of(i), batch.numbers[i] if batch.numbers else 0
     if batch.kinds[0] == b.TXN_STEP:
         client, number = step_of(batch, 0).txn

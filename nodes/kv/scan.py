@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Export, HistoryOf, Unread
+from bus_kv.core.disk import Export, ExportChunk, Failed, HistoryOf, Unread
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
@@ -19,6 +19,7 @@ from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from bus_kv.core.disk import VersionRow
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.requests import HistoryRequest, ScanRequest
     from nodes.kv.index import Head, Leaf
@@ -128,17 +129,19 @@ class Scans:
         store.operations += 1
         self._exports += 1
 
-        def on_rows(rows: list[Any], failure: str | None) -> None:
+        def on_chunk(chunk: ExportChunk | Failed) -> None:
             self._exports -= 1
-            if failure is not None:
-                return respond(store.unavailable(failure))
-            return respond({"rows": rows[0], "after": rows[1], "next": None})
+            if isinstance(chunk, Failed):
+                return respond(store.unavailable(chunk.reason))
+            return respond({"rows": chunk.rows, "after": chunk.after, "next": None})
 
         ranges = Ranges.of([(request.start, request.end or ALL_TOKENS[1])])
-        read = partial(store.query_disk, Export(0, store.group, ranges, after, until, store.sizes.page), on_rows)
+        query = Export(store.group, ranges, after, until, store.sizes.page)
         if not ranges:
-            return on_rows([b"", None], None)
-        return read() if (store.flusher.mark.epoch, store.flusher.mark.last) >= until else store.flusher.barrier(read)
+            return on_chunk(ExportChunk(b"", None))
+        if (store.flusher.mark.epoch, store.flusher.mark.last) >= until:
+            return store.query_disk(query, on_chunk)
+        return store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
 
     def history(self, request: HistoryRequest, respond: Respond) -> None:
         """Reply with a key's versions, newest first: {"key", "versions", "next"}. The next page starts below "next"."""
@@ -146,11 +149,11 @@ class Scans:
         store.operations += 1
         store.key_sample.add([request.key])
 
-        def on_rows(rows: list[Any], failure: str | None) -> None:
-            respond(_history_page(request, size, rows) if failure is None else store.unavailable(failure))
+        def on_rows(rows: list[VersionRow] | Failed) -> None:
+            respond(store.unavailable(rows.reason) if isinstance(rows, Failed) else _history_page(request, size, rows))
 
-        query = HistoryOf(0, store.group, request.key, request.before, request.limit, size)
-        store.flusher.barrier(partial(store.query_disk, query, on_rows))
+        query = HistoryOf(store.group, request.key, request.before, request.limit, size)
+        store.flusher.barrier(lambda: store.query_disk(query, on_rows))
 
 
 def _wanted(request: ScanRequest, leaf: Leaf) -> tuple[Iterable[tuple[bytes, Head]], int]:
@@ -170,7 +173,7 @@ def _common_prefix(start: bytes, end: bytes | None) -> bytes:
     return bytes([low for low, _ in takewhile(lambda pair: pair[0] == pair[1], zip(start, last, strict=False))])
 
 
-def _history_page(request: HistoryRequest, page_bytes: int, rows: list[Any]) -> dict[str, Any]:
+def _history_page(request: HistoryRequest, page_bytes: int, rows: list[VersionRow]) -> dict[str, Any]:
     """Build a page from as many rows as fit, but at least one."""
     value_bytes = sum([len(row[3] or b"") for row in rows])
     versions: list[dict[str, Any]] = []

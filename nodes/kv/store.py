@@ -62,6 +62,7 @@ from nodes.memory import Budget
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
+    from bus_kv.core.disk import Failed, Flushed, QueryDisk
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.codec import TraceContext
@@ -148,7 +149,7 @@ class Store:
         recovered: Recovered,
         knobs: Knobs,
         sizes: Sizes,
-        query_disk: Callable[[Any, Any], None],
+        query_disk: QueryDisk,
         clock: Callable[[], int],
         phase: float = 0.0,
         trace: Callable[[str, TraceContext], None] = lambda _name, _context: None,
@@ -674,18 +675,16 @@ class Store:
         unserved = [p for p in self._parked if not self._serves(p.batch, p.request.last_hand_over)]
         self._fail_parked(unserved, outside(self.group))
 
-    def _send_flush(self, flush: Flush, on_done: Callable[[list[Any], str | None], None]) -> None:
+    def _send_flush(self, flush: Flush, on_done: Callable[[Flushed | Failed], None]) -> None:
         if flush.takes:  # from now on no snapshot may read the part
             del self._parts[flush.mark.handed.part]
         self.query_disk(flush, on_done)
 
-    def _on_handed(self, flush: Flush, result: Any) -> None:
-        """Finish the flush of a hand-over. The giver's `result` is the part's mark; the taker's lists its clients."""
-        handed = flush.mark.handed
-        if flush.gives:
-            self._parts[handed.part] = result
+    def _on_handed(self, flush: Flush, flushed: Flushed) -> None:
+        if flushed.part is not None:
+            self._parts[flush.mark.handed.part] = flushed.part
         else:
-            self._dedup.add_stored(result, self._time_ms)
+            self._dedup.add_stored(flushed.clients, self._time_ms)
 
 
 def _decode_record(record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:

@@ -21,14 +21,11 @@ from nodes.kv.cache import Cache
 from nodes.kv.index import KEY_BYTES, Index
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
-    from bus_kv.core.disk import Ended, Mark, Query
+    from bus_kv.core.disk import Ended, Mark
     from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.index import Head
-
-    QueryDisk: TypeAlias = Callable[[Query, Callable[[list[Any], str | None], None]], None]
-    """Sends a query to the state on disk. The callback gets the rows, and the reason for a failure or None."""
 
 
 Record: TypeAlias = tuple[bytes, int, int, int | None]
@@ -61,7 +58,7 @@ class Table:
         """Oldest first."""
         self.dirty: Writes = {}
         self.frozen: Writes = {}
-        self.loaded: Writes = {}
+        self.loaded: dict[bytes, Known] = {}
         """Records from disk, while the requests that waited for them are executed. Any cache may be too small."""
         self.flushes = 0
         """The number of completed flushes. Requests that were read from disk are valid while it stays (F3)."""
@@ -125,8 +122,8 @@ class Table:
 
     def record_of(self, key: bytes, head: Head) -> Known:
         """Return the record of a key with this head in the index. The key must not be urgent."""
-        if record := self.hot.get(key):
-            return record
+        if hot := self.hot.get(key):
+            return hot
         length, epoch, seq, expires_at, position = head
         value = self._cache.get(position, length)
         for layer in (self.dirty, self.frozen, self.loaded) if value is None else ():

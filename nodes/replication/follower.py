@@ -12,7 +12,7 @@ from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import DiscardedRead, EntryRow
+from bus_kv.core.disk import DiscardedRead, EntryRow, Failed, LogPage
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -324,16 +324,16 @@ class CatchUp:
 
 
 def reply_to_fetch(
-    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply, rows: list[Any], failure: str | None
+    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply, page: LogPage | Failed
 ) -> None:
     """Send the result of a `LogRead` to a replica that is catching up. This runs on the source."""
-    if failure is None and log.promised != attempt:
-        failure = "another epoch has begun"  # the log may have been truncated before the read
-    if failure is not None:
-        return reply(refusal(failure))
-    nearest, entries = rows
+    if isinstance(page, Failed):
+        return reply(refusal(page.reason))
+    if log.promised != attempt:  # the log may have been truncated before the read
+        return reply(refusal("another epoch has begun"))
+    entries = page.entries
     start = decode_entry(entries[0].body).previous if entries else after
-    nearest = start if nearest is None else tuple(nearest)
+    nearest = page.nearest or start
     if nearest == after:
         return reply({"type": "entries", "entries": [e.body for e in entries], "last": log.last})
     if nearest[0] <= after[0] and nearest[1] <= after[1]:  # the logs diverge before `after`
@@ -371,11 +371,11 @@ class Discarded:
             return
         self._report_number += 1
         self._retry_ns = log.now_ns + REPORT_RETRY_NS
-        query = DiscardedRead(0, log.group.id, self._reported, log.entry_bytes_max)
-        log.environment.query_disk(query, partial(self._on_rows, self._report_number))
+        number, query = self._report_number, DiscardedRead(log.group.id, self._reported, log.entry_bytes_max)
+        log.environment.query_disk(query, lambda rows: self._on_rows(number, rows))
 
-    def _on_rows(self, number: int, rows: list[tuple[int, EntryRow]], failure: str | None) -> None:
-        if number != self._report_number or failure is not None:
+    def _on_rows(self, number: int, rows: list[tuple[int, EntryRow]] | Failed) -> None:
+        if number != self._report_number or isinstance(rows, Failed):
             return
         log, bodies = self._log, [row.body for _, row in rows]
         self.is_due = bool(rows)

@@ -26,7 +26,7 @@ from nodes.replication.lease import ReadLease
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from bus_kv.core.disk import Mark
+    from bus_kv.core.disk import Mark, QueryDisk
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.codec import TraceContext
     from bus_kv.protocol.messages import Notice
@@ -86,7 +86,7 @@ class StateMachine(Protocol):
 class Environment:
     """The log's access to disk, clock and bus."""
 
-    query_disk: Callable[[Any, Any], None]
+    query_disk: QueryDisk
     clock: Callable[[], int]
     """Return the time of the current step, in nanoseconds."""
     send: Callable[[str, Notice], None] = lambda _node, _notice: None

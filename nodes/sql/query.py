@@ -13,7 +13,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Feed, ShardBounds, Sql
+from bus_kv.core.disk import Failed, Feed, ShardBounds, Sql
 from bus_kv.core.machine import Publish, ReadFailovers
 from bus_kv.errors import (
     BusKVError,
@@ -155,7 +155,6 @@ class SqlGateway(TimedComponent):
         if request.keyspace and request.keyspace not in node.map.keyspaces:
             return self._finish(query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}"))
         sql = Sql(
-            0,
             request.query,
             query.codec.value,
             request.is_arrow,
@@ -167,28 +166,27 @@ class SqlGateway(TimedComponent):
             self._spent_ms(query),
         )
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
-        node.query_disk(sql, partial(self._on_ended, attempt))
+        node.query_disk(sql, lambda pages: self._on_ended(attempt, pages))
         self._attempts[sql.ticket] = attempt
         return None
 
-    def _on_ended(self, attempt: _Attempt, pages: list[Any], failure: str | None) -> None:
+    def _on_ended(self, attempt: _Attempt, pages: list[bytes] | Failed) -> None:
         """The process has ended. Reply with the first page, or decide whether to try again."""
         node, query = self._node, attempt.query
         del self._attempts[attempt.sql.ticket]
         error = attempt.failure
         was_beginning = attempt.primaries is not None and attempt.shards is None
         self._abort(attempt, ShardUnavailable("the primaries were too slow; send it again"))
-        if failure is None:  # the process did not need the rows whose fetch may have failed
+        if not isinstance(pages, Failed):  # the process did not need the rows whose fetch may have failed
             self.results.keep(attempt.sql.cursor, query.request.keyspace, query.codec.value, pages)
             return self._finish(query, pages[0])
         spent_ms, timeout_ms = self._spent_ms(query), node.knobs.sql_timeout_ms
         if error is None and spent_ms >= timeout_ms:  # the query may not be at fault
             error = attempt.failure if was_beginning else query.trouble
+        if error is None and pages.code:
+            return self._finish(query, from_body({"code": pages.code, "message": pages.reason}))
         if error is None:
-            code, colon, message = failure.partition(": ")
-            if not colon or not code.isupper():
-                code, message = "SHARD_UNAVAILABLE", f"{failure}; send it again"
-            return self._finish(query, from_body({"code": code, "message": message}))
+            return self._finish(query, ShardUnavailable(f"{pages.reason}; send it again"))
         if not error.retriable or spent_ms > timeout_ms // 2:
             return self._finish(query, error)
         again = partial(self._map_reader.refresh, partial(self._attempt, query))
@@ -247,10 +245,11 @@ class SqlGateway(TimedComponent):
             columns = {name: [row[name] for row in rows] for name in CLUSTER_VIEWS[view]}
             self._feed(attempt, encode_cbor(columns))
 
-        def on_events(events: list[Any], failure: str | None) -> None:
-            if failure is None:
-                return feed(sql_views.failovers(events))
-            return self._abort(attempt, ShardUnavailable(f"{failure}; send it again"))
+        def on_events(events: list[bytes] | Failed) -> None:
+            if isinstance(events, Failed):
+                self._abort(attempt, ShardUnavailable(f"{events.reason}; send it again"))
+            else:
+                feed(sql_views.failovers(events))
 
         if view == "shards":
             feed(sql_views.shards(node, keyspace))
@@ -260,7 +259,7 @@ class SqlGateway(TimedComponent):
         elif view == "nodes":
             feed(sql_views.nodes(node))
         else:
-            node.query_disk(ReadFailovers(0), on_events)
+            node.query_disk(ReadFailovers(), on_events)
 
     # ---- read transactions ----
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import BeginRead, EndRead, ReadChunk
+from bus_kv.core.disk import BeginRead, EndRead, Failed, ReadChunk, ScanChunk
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.sql import check_bounds
 from nodes.context import TimedComponent
@@ -112,16 +112,16 @@ class SqlSource(TimedComponent):
         node, request = self._node, read.request
         self._forget(request["read"])
 
-        def on_begun(rows: list[Any], failure: str | None) -> None:
-            if failure is not None:
-                return self._refuse(read, failure)
+        def on_begun(ranges: dict[str, list[bytes]] | Failed) -> None:
+            if isinstance(ranges, Failed):
+                return self._refuse(read, ranges.reason)
             if read.span is not None:
                 node.tracer.end(read.span, "")
-            begun = {"ranges": rows[0], "map_version": node.map.map_version}
+            begun = {"ranges": ranges, "map_version": node.map.map_version}
             return read.reply({"type": "sql_begin", **begun})
 
         lifetime_ms = min(request["lifetime_ms"], node.knobs.sql_timeout_ms) + GRACE_MS
-        node.query_disk(BeginRead(0, request["read"], request["groups"], lifetime_ms), on_begun)
+        node.query_disk(BeginRead(request["read"], request["groups"], lifetime_ms), on_begun)
 
     def _is_waiting(self, read: _Beginning) -> bool:
         return self._beginning.get(read.request["read"]) is read
@@ -144,16 +144,16 @@ class SqlSource(TimedComponent):
         if request["begins"] is not None:
             check_bounds(request["begins"])
 
-        def on_chunk(rows: list[Any], failure: str | None) -> None:
-            if failure is not None:
-                return reply(refusal(failure))
-            return reply({"type": "sql_fetch", "chunk": rows[0], "ends_piece": rows[1]})
+        def on_chunk(result: ScanChunk | Failed) -> None:
+            if isinstance(result, Failed):
+                return reply(refusal(result.reason))
+            return reply({"type": "sql_fetch", "chunk": result.chunk, "ends_piece": result.ends_piece})
 
         bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
         position = request["read"], request["scan"], request["number"]
-        read = ReadChunk(0, *position, bytes_max, request["begins"], is_remote)
+        read = ReadChunk(*position, bytes_max, request["begins"], is_remote)
         self._node.query_disk(read, on_chunk)
 
     def on_end(self, request: dict[str, Any], _reply: Reply) -> None:
         self._forget(request["read"])
-        self._node.query_disk(EndRead(0, request["read"]), lambda _rows, _failure: None)
+        self._node.query_disk(EndRead(request["read"]))

@@ -25,8 +25,19 @@ from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import Append, DiscardedRead, EntryRow, LogRead, ReplicaRow, Trim, Truncation
-from bus_kv.core.machine import Answered, AppendCompleted, AppendStalled
+from bus_kv.core.disk import (
+    Answered,
+    Append,
+    DiscardedRead,
+    EntryRow,
+    Failed,
+    LogPage,
+    LogRead,
+    ReplicaRow,
+    Trim,
+    Truncation,
+)
+from bus_kv.core.machine import AppendCompleted, AppendStalled
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
@@ -261,12 +272,12 @@ class NodeLog:
 
     def _read(self, read: LogRead | DiscardedRead) -> Answered:
         if isinstance(read, LogRead):
-            return Answered(read.ticket, self._read_entries(read))
+            return read.answer(self._read_entries(read))
         try:
             with _disk_errors(self.path):
-                return Answered(read.ticket, self._read_discarded(read))
+                return read.answer(self._read_discarded(read))
         except DiskFull as error:
-            return Answered(read.ticket, failure=str(error))
+            return read.answer(Failed(str(error)))
 
     def _read_discarded(self, read: DiscardedRead) -> list[tuple[int, EntryRow]]:
         if read.reported:
@@ -284,7 +295,7 @@ class NodeLog:
             rows.append((rowid, EntryRow(read.group, last, epoch, body)))
         return rows
 
-    def _read_entries(self, read: LogRead) -> list[Any]:
+    def _read_entries(self, read: LogRead) -> LogPage:
         epoch, seq = read.after
         query = (
             "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? ORDER BY last DESC LIMIT 1"
@@ -298,7 +309,7 @@ class NodeLog:
             if rows and room < 0:
                 break
             rows.append(row)
-        return [have, rows]
+        return LogPage(have, rows)
 
     @property
     def waiting(self) -> int:

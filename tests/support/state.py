@@ -17,6 +17,9 @@ import cbor2
 from bus_kv.core.disk import (
     HEAD,
     NEVER_MS,
+    Answered,
+    DiskQuery,
+    Failed,
     Feed,
     Flush,
     KeysIn,
@@ -24,11 +27,12 @@ from bus_kv.core.disk import (
     Lookup,
     Mark,
     RequestsOf,
+    Result,
     ShardBounds,
     SnapshotRead,
     Sql,
 )
-from bus_kv.core.machine import Answered, Checkpointed, MaintenanceFailed, RowsWanted
+from bus_kv.core.machine import Checkpointed, MaintenanceFailed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
@@ -71,13 +75,13 @@ def _new_file() -> bytes:
 
 
 def sql_effect(query: str, **settings: Any) -> Sql:
-    defaults = Sql(-1, query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 100_000)
+    defaults = Sql(query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 100_000, ticket=-1)
     return replace(defaults, **settings)
 
 
-def result_of(answer: Answered) -> list[Any]:
+def result_of(bodies: list[bytes]) -> list[Any]:
     """Return [columns, rows] of a query's pages."""
-    pages = [*map(cbor2.loads, answer.rows)]
+    pages = [*map(cbor2.loads, bodies)]
     return [pages[0]["columns"], [row for page in pages for row in page["rows"]]]
 
 
@@ -116,7 +120,7 @@ class State:
         while self.checkpoints.get(timeout=ANSWER_WITHIN_S).get(group) != last:
             pass
 
-    def do(self, effect: Any) -> Answered:
+    def do(self, effect: Any) -> Any:
         if isinstance(effect, Flush):
             # The store releases the batches once they are on disk.
             self.store.submit(replace(effect, batches=[*effect.batches]))
@@ -125,23 +129,30 @@ class State:
         event = self.next_event()
         assert isinstance(event, Answered), event
         assert event.ticket == effect.ticket
-        return event
+        return event.result
 
-    def ask(self, query: Any) -> list[Any]:
-        """Run a query and return its rows."""
-        answer = self.do(query)
-        assert answer.failure is None, answer
-        return answer.rows
+    def ask(self, query: DiskQuery[Result]) -> Result:
+        """Run a query that must succeed."""
+        result = self.do(query)
+        assert not isinstance(result, Failed), result
+        return result
+
+    def failure(self, query: DiskQuery[Any]) -> Failed:
+        """Run a query that must fail."""
+        result = self.do(query)
+        assert isinstance(result, Failed), result
+        return result
 
     def records(self, keys: list[bytes], group: str = "g1") -> list[Any]:
         """Return the records of the keys that exist, with their values."""
-        return sorted(self.ask(Lookup(1, group, [], keys)))
+        rows = self.ask(Lookup(group, [], keys))
+        return sorted(rows)
 
     def heads(self, ranges: Ranges = ALL_TOKENS, group: str = "g1", count: int = 1000) -> list[Any]:
         """Return (key, value length, epoch, seq, expires_at) of all keys, from a walk with pages of `count`."""
         walk, found = 0, list[Any]()
         while ranges:
-            walk, end, keys, heads = self.ask(KeysIn(1, group, ranges, count, walk))
+            walk, end, keys, heads = self.ask(KeysIn(group, ranges, count, walk))
             assert len(keys) <= count
             assert all(ranges[0] <= key < end <= ranges[1] for key in keys)
             for key, (*head, expires_at, _) in zip(keys, HEAD.iter_unpack(heads), strict=True):
@@ -151,7 +162,7 @@ class State:
 
     def requests(self, client: str, first: int, last: int, group: str = "g1") -> list[Any]:
         """Return the client's floor, followed by its runs that may have these numbers."""
-        ((_, floor, _, runs),) = self.ask(RequestsOf(1, group, [(client, first, last)]))
+        ((_, floor, _, runs),) = self.ask(RequestsOf(group, [(client, first, last)]))
         return [floor, *runs]
 
     def cursor(self) -> Any:
@@ -164,10 +175,7 @@ class State:
     def sql(self, query: str, *groups: str, shards: Sequence[ShardBounds] = (S1,)) -> list[Any]:
         """Run an SQL query and return the rows that a user would get."""
         with self.reading(groups or ["g1"], shards):
-            answer = self.do(sql_effect(query))
-        assert answer.failure is None, answer
-        rows: list[Any] = result_of(answer)[1]
-        return rows
+            return result_of(self.ask(sql_effect(query)))[1]
 
     @contextmanager
     def reading(self, groups: Sequence[str], shards: Sequence[ShardBounds]) -> Iterator[None]:
@@ -278,7 +286,7 @@ class Writer:
         mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges)
         self.on_disk.mark = mark
         self._tickets += 1
-        return Flush(self._tickets, self.group, written, logged, mark)
+        return Flush(self.group, written, logged, mark, ticket=self._tickets)
 
     def change(self, *batches: Batch, lose: Ranges = NO_TOKENS, gain: Ranges = NO_TOKENS, time_ms: int = 1000) -> Flush:
         """Return a flush of these batches, followed by a change of the ranges."""
@@ -384,12 +392,12 @@ def transfer(
     name: str = "g1",
 ) -> int:
     """Copy a group or a part as it is at `mark`. Return the number of chunks."""
-    target.ask(Load(1, name, "", b"", ranges=mark.ranges))
+    target.ask(Load(name, "", b"", ranges=mark.ranges))
     cursor, chunks, last = None, 0, (mark.epoch, mark.last)
     while chunks == 0 or cursor is not None:
-        table, chunk, cursor = source.ask(SnapshotRead(1, name, last, cursor, chunk_bytes))
-        target.ask(Load(2, name, table, chunk))
+        table, chunk, cursor = source.ask(SnapshotRead(name, last, cursor, chunk_bytes))
+        target.ask(Load(name, table, chunk))
         chunks += 1
         between()
-    target.ask(Load(3, name, "", b"", mark))
+    target.ask(Load(name, "", b"", mark))
     return chunks

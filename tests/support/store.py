@@ -99,7 +99,7 @@ class OnDisk(Alone):
                 return answered
             query, on_rows = self.asked.pop(at)
             answered.append(query)
-            on_rows(self.disk.apply(query) if isinstance(query, Flush) else self.disk.answer(query), None)
+            on_rows(self.disk.apply(query) if isinstance(query, Flush) else self.disk.answer(query).result)
 
     def flush(self) -> None:
         self.commit()

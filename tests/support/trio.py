@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import DiscardedRead, EntryRow, Mark, ReplicaRow, Truncation
+from bus_kv.core.disk import DiscardedRead, EntryRow, LogPage, Mark, ReplicaRow, Truncation
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes
@@ -196,8 +196,8 @@ class Trio:
             source, after = self.nodes[to], fields["after"]
             have = [(e.epoch, e.last) for e in source.log if e.last <= after[1] and e.epoch <= after[0]]
             rows = [entry for entry in source.log if not have or entry.last > after[1]]
-            answer = [have[-1] if have else None, rows]
-            reply_to_fetch(source.replica.log, source.replica.log.promised, after, then, answer, None)
+            answer = LogPage(have[-1] if have else None, rows)
+            reply_to_fetch(source.replica.log, source.replica.log.promised, after, then, answer)
             fetches = [call for call in node.calls if call[1]["type"] == "fetch"]
 
     def read_discarded(self, name: str) -> None:
@@ -207,7 +207,7 @@ class Trio:
         for query, then in [item for item in node.asked if isinstance(item[0], DiscardedRead)]:
             node.asked.remove((query, then))
             node.discarded = [item for item in node.discarded if item[0] > query.reported]
-            then([*node.discarded], None)
+            then([*node.discarded])
 
     def tell_discarded(self, name: str) -> list[dict[str, Any]]:
         """Deliver a replica's rollback reports to the primary. The returned list receives the replies later."""

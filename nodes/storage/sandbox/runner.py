@@ -28,7 +28,7 @@ from nodes.storage.sandbox.check import SqlRefused, out_of_memory, too_large, to
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.disk import Feed, Sql
+    from bus_kv.core.disk import Answered, Feed, Sql
 
 COMMAND = (sys.executable, "-P", "-m", "nodes.storage.sandbox.worker")
 ENVIRONMENT = {
@@ -57,8 +57,8 @@ class SqlRunner:
         """The pieces for each running query, by ticket."""
         self._is_closed = False
 
-    def run(self, sql: Sql, spent_ns: int, ask: Callable[[RowsWanted], object]) -> list[bytes]:
-        """Run a query and return the pages of its result. `feed` must answer each `ask`. Raises SqlRefused."""
+    def run(self, sql: Sql, spent_ns: int, ask: Callable[[RowsWanted], object]) -> Answered:
+        """Run a query. `feed` must answer each `ask`. Raises SqlRefused."""
         pages: list[bytes] = []
         with contextlib.ExitStack() as at_end:
             self._feeds[sql.ticket] = queue.SimpleQueue()
@@ -80,7 +80,7 @@ class SqlRunner:
                 self._idle.append(process)
         if "code" in reply:
             raise SqlRefused(reply["code"], reply["message"])
-        return pages
+        return sql.answer(pages)
 
     def _serve(
         self, process: Connection, sql: Sql, deadline_ns: int, ask: Callable[[RowsWanted], object], pages: list[bytes]

@@ -104,7 +104,7 @@ def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
     db.execute("SET lock_configuration = true")
     # Warm up, so that workers inherit everything that the first query initializes.
     text, _ = check(db, "SELECT 1")
-    assert [*pages(db, text, Sql(0, text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
+    assert [*pages(db, text, Sql(text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
     return db
 
 

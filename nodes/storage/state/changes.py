@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.disk import ChangesRead
+    from bus_kv.core.disk import ChangeRow, ChangesRead
     from bus_kv.protocol.ranges import Ranges
     from nodes.storage.state.file import StateFile
     from nodes.storage.state.layout import Scope
@@ -36,7 +36,7 @@ PIECE_ROWS = 256
 SPANS_MAX = 8
 
 
-def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> Iterator[tuple[Any, ...]]:
+def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> Iterator[ChangeRow]:
     """Yield up to `query.limit` rows. Call this in a transaction. Raises duckdb.Error."""
     spans = _lot_spans(db, scope, query)
     if not spans:
@@ -46,9 +46,8 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     has_key, keys = in_range(*query.keys, USER_KEY["hash"]) if is_hashed else ("true", [])
     rows = f"FROM ({oplog}) AS oplog WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)} AND {has_key}"
     value, is_large = ("value", IS_LARGE["oplog"]) if query.values else ("NULL", "false")
-    columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at"
-    if query.details:
-        columns += f", {REQUEST_ID}, is_txn, {TRACE_ID}"
+    details = f"({REQUEST_ID}, is_txn, {TRACE_ID})" if query.details else "NULL"
+    columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at, {details}"
     # Find the versions first, or DuckDB would read the values of all later rows.
     wanted = between((query.after[0], query.after[1] + 1), query.last)
     versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}", keys).fetchall()

@@ -6,7 +6,7 @@ are sorted by hash, so DuckDB's zone maps lead to one row group of each run. The
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nodes.storage.schema import OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
 from nodes.storage.state.values import IS_LARGE, read_large
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.disk import HistoryOf
+    from bus_kv.core.disk import HistoryOf, VersionRow
     from nodes.storage.state.file import StateFile
 
 RUN_ROWS = 1_000_000
@@ -42,7 +42,7 @@ def _listed_lot(db: DuckDBPyConnection) -> int:
     return int(scalar(db, "SELECT max(value) FROM state.meta WHERE name = 'listed_lot'") or 0)
 
 
-def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: HistoryOf) -> Iterator[tuple[Any, ...]]:
+def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: HistoryOf) -> Iterator[VersionRow]:
     """Yield up to `query.limit` versions, newest first. Call this in a transaction. Raises duckdb.Error."""
     has_hash = f"key_hash = {key_hash(blob(query.key))}" if file.is_hashed else "true"
     conditions = [has_hash, f"key = {blob(query.key)}", f"space = {space}", f"outcome <> {ROLLED_BACK}"]
@@ -53,8 +53,8 @@ def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: His
         rows = f"FROM state.oplog WHERE {lots} AND {' AND '.join(conditions)} ORDER BY epoch DESC, seq DESC"
         found = db.execute(f"SELECT {columns} {rows} LIMIT {left}").fetchall()
         large = read_large(db, [(query.key, row[0], row[1]) for row in found if row[-1]], query.bytes_max)
-        for epoch, seq, op, value, *rest, is_large in found:
-            yield epoch, seq, op, next(large) if is_large else value, *rest
+        for epoch, seq, op, value, time_ms, client, number, is_large in found:
+            yield epoch, seq, op, next(large) if is_large else value, time_ms, client, number
         if not (left := left - len(found)):
             return
 

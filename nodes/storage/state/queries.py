@@ -6,7 +6,7 @@ import contextlib
 from bisect import bisect_left
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import cbor2
 import duckdb
@@ -18,9 +18,11 @@ from bus_kv.core.disk import (
     ClientsOf,
     Export,
     HistoryOf,
+    KeyPage,
     KeysIn,
     Lookup,
     Mark,
+    OplogPage,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
@@ -36,15 +38,16 @@ from nodes.storage.state.snapshot import ChunkReader
 from nodes.storage.state.values import read_large, with_large
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.disk import PointQuery
+    from bus_kv.core.disk import Answered, ChangeRow, ClientRow, Clients, PointQuery, RecordRow, RunRow, VersionRow
     from nodes.storage.state.file import StateFile
 
     Row: TypeAlias = tuple[Any, ...]
+    OplogRow = TypeVar("OplogRow", VersionRow, ChangeRow)
 
 LOOKUP_KEYS_MAX = 1024
 """Keys per statement. Each may pin a block, so a small memory allows fewer."""
@@ -87,7 +90,7 @@ class NoPart(Exception):
     """The requested part was taken or dropped, or is not complete yet."""
 
 
-def clients_of(db: DuckDBPyConnection, scope: Scope) -> list[Row]:
+def clients_of(db: DuckDBPyConnection, scope: Scope) -> Clients:
     """Return the result of `ClientsOf`. Raises duckdb.Error."""
     return db.execute(
         f"""
@@ -111,43 +114,49 @@ class Reader:
         self._walk_numbers = count(1)
         self._lookup_keys = min(file.memory_mb // 2, LOOKUP_KEYS_MAX)
 
-    def read(self, query: PointQuery) -> list[Any]:
-        """Return the rows that the query's class describes. Raises duckdb.Error and NoPart.
+    def read(self, query: PointQuery) -> Answered:
+        """Execute a query. Raises duckdb.Error and NoPart.
 
         Readers take no lock. Instead, the query is repeated if the group's scope changed while it ran.
         """
-        handlers: dict[type, Callable[[Any], list[Any]]] = {
-            Lookup: self._lookup,
-            KeysIn: self._keys_in,
-            RequestsOf: self._requests_of,
-            HistoryOf: self._history_of,
-            SnapshotRead: self._chunk,
-            Export: self._export,
-            SaveRecords: self._save,
-            ChangesRead: self._changes,
-            ClientsOf: lambda _: clients_of(self._cursor, self._holding),
-        }
         while True:
             self._holding = self.file.scopes.get(query.group, EMPTY_SCOPE)
             try:
-                rows = handlers[type(query)](query)
+                answered = self._answer(query)
             except duckdb.Error:
                 if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
                     raise
             else:
                 if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
-                    return rows
+                    return answered
 
-    def _chunk(self, query: SnapshotRead) -> list[Any]:
-        mark = self.file.marks.get(query.group, Mark())
-        if is_part(query.group) and not (mark.last and self._holding.number):
-            raise NoPart(f"it has no part {query.group}; restart the snapshot")
-        with self._transaction():
-            return self._chunks.read(self._holding, query)
-
-    def _export(self, query: Export) -> list[Any]:
-        with self._transaction():
-            return self._chunks.export(self._holding, query)
+    def _answer(self, query: PointQuery) -> Answered:
+        match query:
+            case Lookup():
+                return query.answer(self._lookup(query))
+            case KeysIn():
+                return query.answer(self._keys_in(query))
+            case RequestsOf():
+                return query.answer(self._requests_of(query))
+            case HistoryOf():
+                return query.answer(self._history_of(query))
+            case SaveRecords():
+                return query.answer(self._save(query))
+            case ClientsOf():
+                return query.answer(clients_of(self._cursor, self._holding))
+            case SnapshotRead():
+                mark = self.file.marks.get(query.group, Mark())
+                if is_part(query.group) and not (mark.last and self._holding.number):
+                    raise NoPart(f"it has no part {query.group}; restart the snapshot")
+                with self._transaction():
+                    return query.answer(self._chunks.read(self._holding, query))
+            case Export():
+                with self._transaction():
+                    return query.answer(self._chunks.export(self._holding, query))
+            case ChangesRead():
+                with self._transaction():
+                    rows = _page(read_changes(self._cursor, self._holding, query), query.bytes_max)
+                    return query.answer(OplogPage(read_forgotten(self._cursor, query.ranges), rows))
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()
@@ -171,7 +180,7 @@ class Reader:
 
     # ---- records ----
 
-    def _lookup(self, query: Lookup) -> list[Row]:
+    def _lookup(self, query: Lookup) -> list[RecordRow]:
         heads = self._read_keys("value_bytes", query.heads)
         rows = [(key, Unread(length), *rest) for key, length, *rest in heads] + self._read_keys("value", query.whole)
         large = [row for row in rows if row[1] is None]
@@ -223,7 +232,7 @@ class Reader:
 
     # ---- all keys ----
 
-    def _keys_in(self, query: KeysIn) -> list[Any]:
+    def _keys_in(self, query: KeysIn) -> KeyPage:
         """Return the next page of a walk over the keys, which sorts one section of them at a time.
 
         A transaction over the whole walk would block checkpoints, and all keys at once would take much memory.
@@ -240,7 +249,7 @@ class Reader:
                 f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
             ).to_arrow_table()
         if walk.rows is None:
-            return [0, range_end, [], b""]
+            return KeyPage(0, range_end, [], b"")
         keys = walk.rows["key"][: query.count + 1].to_pylist()
         end = min(range_end, walk.section_end, *keys[query.count :])
         del keys[bisect_left(keys, end) :]
@@ -250,7 +259,7 @@ class Reader:
         self._walks = {group: other for group, other in self._walks.items() if group in self.file.marks}
         if walk.ranges:
             self._walks[query.group] = walk
-        return [walk.number, end, keys, heads]
+        return KeyPage(walk.number, end, keys, heads)
 
     def _section_ends(self, query: KeysIn) -> list[bytes]:
         """Return tokens that divide the keys of a walk about evenly. Each section costs a scan, so there are few."""
@@ -266,7 +275,7 @@ class Reader:
 
     # ---- requests and history ----
 
-    def _requests_of(self, query: RequestsOf) -> list[Any]:
+    def _requests_of(self, query: RequestsOf) -> list[ClientRow]:
         """Read floors and requests in one transaction, because retention turns requests into floors."""
         scope, clients = self._holding, [*dict.fromkeys([client for client, _, _ in query.spans])]
 
@@ -287,13 +296,13 @@ class Reader:
             for client in clients
         ]
 
-    def _runs_in(self, spans: list[tuple[str, int, int]]) -> dict[str, list[Row]]:
+    def _runs_in(self, spans: list[tuple[str, int, int]]) -> dict[str, list[RunRow]]:
         """Return the batches of each client that overlap its spans. A client with too many is left out."""
         clients, lows, highs = map(list, zip(*spans, strict=True))
         once = f"DISTINCT ON ({', '.join(REQUEST_KEY)})" if self._holding.sources else ""
         statement = _RUNS_IN.format(once=once, is_own=self._holding.own_requests, limit=REQUESTS_MAX + 1)
         rows = self._fetch(statement, [clients, lows, highs, min(lows), max(highs)])
-        runs: dict[str, list[Row]] = {client: [] for client in clients}
+        runs: dict[str, list[RunRow]] = {client: [] for client in clients}
         if len(rows) <= REQUESTS_MAX:
             for row in rows:
                 runs[row[0]].append(_decode_request(row[1:]))
@@ -303,20 +312,15 @@ class Reader:
         half = {*[*runs][::2]}
         return self._runs_in([s for s in spans if s[0] in half]) | self._runs_in([s for s in spans if s[0] not in half])
 
-    def _history_of(self, query: HistoryOf) -> list[Row]:
+    def _history_of(self, query: HistoryOf) -> list[VersionRow]:
         spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
         if not spaces:
             return []
         with self._transaction():
             return _page(read_history(self._cursor, self.file, spaces[0], query), query.bytes_max)
 
-    def _changes(self, query: ChangesRead) -> list[Any]:
-        with self._transaction():
-            rows = _page(read_changes(self._cursor, self._holding, query), query.bytes_max)
-            return [read_forgotten(self._cursor, query.ranges), *rows]
 
-
-def _page(rows: Iterable[Row], bytes_max: int) -> list[Row]:
+def _page(rows: Iterable[OplogRow], bytes_max: int) -> list[OplogRow]:
     """Take rows of the oplog, up to the one whose value reaches `bytes_max`."""
     page = []
     for row in rows:
@@ -327,10 +331,10 @@ def _page(rows: Iterable[Row], bytes_max: int) -> list[Row]:
     return page
 
 
-def _decode_request(row: Row) -> Row:
-    first, packed, indexes, outcomes, *rest, returned = row
+def _decode_request(row: Row) -> RunRow:
+    first, packed, indexes, outcomes, digests, epoch, first_seq, time_ms, returned = row
     numbers = cbor2.loads(packed) if packed else first
     if isinstance(numbers, int):  # see `_pack_numbers` in state/flush.py
         numbers = range(numbers, numbers + len(outcomes))
     indexes = cbor2.loads(indexes) if indexes else ()
-    return numbers, indexes, outcomes, *rest, cbor2.loads(returned) if returned else {}
+    return numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, cbor2.loads(returned) if returned else {}

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import duckdb
 
-from bus_kv.core.disk import BeginRead, EndRead, ReadChunk
+from bus_kv.core.disk import Answered, BeginRead, EndRead, ReadChunk, ScanChunk, ScanStep
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.sql import SCANS_MAX
 from nodes.storage.state.snapshot import encode_rows
@@ -47,20 +47,20 @@ class _Stream:
         self._rows_per_piece = 0
         self._piece = memoryview(b"")
 
-    def next_chunk(self, bytes_max: int) -> list[Any]:
-        """Return [chunk or None at the end, whether it ends a piece]. This runs at most one scanning statement."""
+    def next_chunk(self, bytes_max: int) -> ScanChunk:
+        """Return the next chunk. This runs at most one scanning statement."""
         self.number += 1
         if not self._piece and not len(self._rows):
             self._rows = next(self._tables, None)
             if self._rows is None:
-                return [None, False]
+                return ScanChunk(None, False)
             self.buffered_bytes = self._rows.get_total_buffer_size()
             self._rows_per_piece = 1 + len(self._rows) * PIECE_BYTES // (1 + self.buffered_bytes)
         if not self._piece and len(self._rows):
             self._piece = memoryview(encode_rows(self._rows.slice(0, self._rows_per_piece), self._compression))
             self._rows = self._rows.slice(self._rows_per_piece)
         chunk, self._piece = self._piece[:bytes_max], self._piece[bytes_max:]
-        return [bytes(chunk), not self._piece]
+        return ScanChunk(bytes(chunk), not self._piece)
 
 
 @dataclass(slots=True)
@@ -80,18 +80,18 @@ class SqlReads:
     def __len__(self) -> int:
         return len(self._reads)
 
-    def execute(self, effect: BeginRead | ReadChunk | EndRead) -> list[Any]:
+    def execute(self, effect: ScanStep) -> Answered:
         """Raises ScanRefused and duckdb.Error."""
         match effect:
             case BeginRead():
-                return self._begin(effect)
+                return effect.answer(self._begin(effect))
             case ReadChunk():
-                return self._read_chunk(effect)
+                return effect.answer(self._read_chunk(effect))
             case EndRead():
                 self._end(effect.read)
-                return []
+                return effect.answer(None)
 
-    def _begin(self, begin: BeginRead) -> list[Any]:
+    def _begin(self, begin: BeginRead) -> dict[str, list[bytes]]:
         if begin.read in self._reads or len(self._reads) >= READS_MAX:
             raise ScanRefused("too many queries read from it")
         with contextlib.ExitStack() as on_error:
@@ -100,9 +100,9 @@ class SqlReads:
             on_error.pop_all()
         expires_ns = time.monotonic_ns() + begin.lifetime_ms * MILLISECOND_NS
         self._reads[begin.read] = _Read(cursor, scans, expires_ns)
-        return [{group: [*ranges] for group, ranges in scans.ranges.items()}]
+        return {group: [*ranges] for group, ranges in scans.ranges.items()}
 
-    def _read_chunk(self, request: ReadChunk) -> list[Any]:
+    def _read_chunk(self, request: ReadChunk) -> ScanChunk:
         read = self._reads.get(request.read)
         if read is None:
             raise ScanRefused("the query's read transaction has ended")
@@ -116,7 +116,7 @@ class SqlReads:
         if sum([other.buffered_bytes for other in others]) > BUFFERED_BYTES_MAX:
             raise ScanRefused("other queries use all its memory for scans")
         reply = stream.next_chunk(request.bytes_max)
-        if reply[0] is not None:
+        if reply.chunk is not None:
             read.streams[request.scan] = stream
         if len(read.streams) > SCANS_MAX:
             del read.streams[next(iter(read.streams))]

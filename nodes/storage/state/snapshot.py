@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from bus_kv.core.disk import ExportChunk, StateChunk
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, keyspace_in
 from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, up_to, within
@@ -81,15 +82,12 @@ class ChunkReader:
         self._shrinkage = 1.0
         """The size of the last chunk over the size of its rows."""
 
-    def read(self, scope: Scope, query: SnapshotRead) -> list[Any]:
-        """Return [table, chunk, next cursor]."""
-        cursor = _Cursor(*(query.cursor or ("kv", 0, 1, None)))
-        copy = _Copy(scope.number, (query.last[0], query.last[1]))
+    def read(self, scope: Scope, query: SnapshotRead) -> StateChunk:
+        cursor, copy = _Cursor._make(query.cursor or ("kv", 0, 1, None)), _Copy(scope.number, query.last)
         chunk, following = self._next_chunk(scope, copy, cursor, query.bytes_max, lambda rows: rows)
-        return [cursor.table, chunk, following and [*following]]
+        return StateChunk(cursor.table, chunk, following)
 
-    def export(self, scope: Scope, query: Export) -> list[Any]:
-        """Return [chunk, the version after which the next one begins or None]."""
+    def export(self, scope: Scope, query: Export) -> ExportChunk:
         token_bytes = PREFIX_BYTES + HASH_BYTES * (keyspace_in(query.ranges[0])[1] == "hash")
 
         def shown(rows: Any) -> Any:
@@ -98,7 +96,7 @@ class ChunkReader:
 
         copy, cursor = _Copy(scope.number, query.until, within(query.ranges)), _Cursor("kv", 0, 1, [*query.after])
         chunk, following = self._next_chunk(scope, copy, cursor, query.bytes_max, shown)
-        return [chunk, following and following.after]
+        return ExportChunk(chunk, following.after if following else None)
 
     def _next_chunk(
         self, scope: Scope, copy: _Copy, cursor: _Cursor, bytes_max: int, shown: Callable[[Any], Any]

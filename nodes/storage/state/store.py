@@ -18,13 +18,27 @@ import time
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
 import duckdb
 
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import ClientsOf, Drop, Feed, Flush, Load, Lookup, Mark, RequestsOf, ScanStep, Sql
-from bus_kv.core.machine import Answered, Checkpointed, FlushStalled, MaintenanceFailed
+from bus_kv.core.disk import (
+    ClientsOf,
+    Drop,
+    Failed,
+    Feed,
+    Flush,
+    Flushed,
+    Load,
+    Lookup,
+    Mark,
+    RequestsOf,
+    ScanStep,
+    Sql,
+    StateWrite,
+)
+from bus_kv.core.machine import Checkpointed, FlushStalled, MaintenanceFailed
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
@@ -56,10 +70,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from bus_kv.core.disk import PointQuery, Query
+    from bus_kv.core.disk import Answered, Clients, PointQuery, StateEffect
+    from bus_kv.core.machine import Event
     from nodes.storage.state.file import CanReplay
 
-    OnEvent: TypeAlias = Callable[[Any], object]
+    OnEvent: TypeAlias = Callable[[Event], object]
     OnFailure: TypeAlias = Callable[[DiskError], object]
 
 
@@ -105,6 +120,7 @@ ATTACH_TRIES_MAX = 150
 
 log = logging.getLogger("bus_kv.state")
 Item = TypeVar("Item")
+Read = TypeVar("Read", bound="PointQuery | ScanStep | Sql")
 
 
 class _Inbox(Generic[Item]):
@@ -201,11 +217,11 @@ class StateStore:
         """The reasons of the latest failures in a row, by task."""
         self._urgent_until_ns = 0
         self._maintained_ns = self._clock.now_ns()
-        self._taken_clients: dict[str, list[Any]] = {}
+        self._taken_clients: dict[str, Clients] = {}
         """Clients of the last part taken. A retried flush needs them after the part is gone."""
         self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
-        self._flushes: _Inbox[Flush | Load | Drop] = _Inbox(FLUSHES_MAX)
+        self._flushes: _Inbox[StateWrite] = _Inbox(FLUSHES_MAX)
         self._lookups: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
         self._pages: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
         self._sqls: _Inbox[tuple[int, Sql]] = _Inbox(SQL_QUERIES_MAX)
@@ -236,7 +252,7 @@ class StateStore:
                 if not is_part(group):
                     self._file.drop(group)
 
-    def clients(self) -> dict[str, list[tuple[str, int]]]:
+    def clients(self) -> dict[str, Clients]:
         """Return the highest known request number of each client, by group. Raises DiskError."""
         with disk_errors(self.path), self._file.cursor() as cursor:
             scopes = self._file.scopes.items()
@@ -250,11 +266,11 @@ class StateStore:
         for thread in self._threads:
             thread.start()
 
-    def submit(self, effect: Flush | Load | Drop | Query) -> None:
+    def submit(self, effect: StateEffect) -> None:
         """Queue an effect without blocking. The result arrives as an event; for a flush, once it is durable."""
         if isinstance(effect, Feed):
             return self._sql_runner.feed(effect)
-        if isinstance(effect, Flush | Load | Drop):
+        if isinstance(effect, StateWrite):
             self._note_urgency(effect)
             taken = self._flushes.offer(effect)
         elif isinstance(effect, Sql):
@@ -265,7 +281,7 @@ class StateStore:
             queries = self._lookups if isinstance(effect, LOOKUPS) else self._pages
             taken = queries.offer(effect)
         if not taken and not self._closing.is_set():
-            self._on_event(Answered(effect.ticket, failure="the state on disk is overloaded"))
+            self._on_event(effect.answer(Failed("the state on disk is overloaded")))
         return None
 
     def waiting(self) -> dict[str, int]:
@@ -304,8 +320,7 @@ class StateStore:
             spent_ns = self._clock.now_ns() - offered_ns + query.spent_ms * MILLISECOND_NS
             if spent_ns > query.timeout_ms * MILLISECOND_NS:
                 # The client has already timed out.
-                busy = "SQL_FAILED: too many queries at once; send it again later"
-                self._on_event(Answered(query.ticket, failure=busy))
+                self._on_event(query.answer(Failed("too many queries at once; send it again later", "SQL_FAILED")))
                 continue
             run = partial(self._sql_runner.run, spent_ns=spent_ns, ask=self._on_event)
             self._on_event(self._execute(query, run))
@@ -320,13 +335,13 @@ class StateStore:
             reads.expire()
         reads.expire(everything=True)
 
-    def _execute(self, query: Any, read: Callable[[Any], list[Any]]) -> Answered:
+    def _execute(self, query: Read, read: Callable[[Read], Answered]) -> Answered:
         try:
-            return Answered(query.ticket, read(query))
+            return read(query)
         except SqlRefused as refused:
-            return Answered(query.ticket, failure=f"{refused.code}: {refused.message}")
+            return query.answer(Failed(refused.message, refused.code))
         except ScanRefused as error:
-            return Answered(query.ticket, failure=str(error))
+            return query.answer(Failed(str(error)))
         except NoPart as error:
             reason = str(error)
         except duckdb.Error as error:
@@ -336,7 +351,7 @@ class StateStore:
         except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("a query of the state failed")
             reason = repr(error)
-        return Answered(query.ticket, failure=f"the state on disk cannot be read: {reason}")
+        return query.answer(Failed(f"the state on disk cannot be read: {reason}"))
 
     # ---- flushes ----
 
@@ -363,7 +378,7 @@ class StateStore:
             log.exception("the state failed")
             self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
 
-    def _note_urgency(self, effect: Flush | Load | Drop) -> None:
+    def _note_urgency(self, effect: StateWrite) -> None:
         if isinstance(effect, Flush) and (effect.is_urgent or effect.gives or effect.takes):
             self._urgent_until_ns = self._clock.now_ns() + int(URGENT_S * SECOND_NS)
 
@@ -379,7 +394,7 @@ class StateStore:
         due_ns = max(due_ns, self._urgent_until_ns)
         return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
 
-    def _write_until_done(self, effect: Flush | Load | Drop) -> Answered:
+    def _write_until_done(self, effect: StateWrite) -> Answered:
         """Write an effect, retrying while space or memory is short.
 
         An invalid snapshot chunk is reported as a failure and does not stop the node, because another node sent it.
@@ -388,11 +403,11 @@ class StateStore:
         stall, result = "", None
         while result is None:
             try:
-                result = Answered(effect.ticket, self._write(effect))
+                result = self._write(effect)
             except Exception as error:
                 if is_chunk and is_bad_input(error):
-                    result = Answered(effect.ticket, failure=first_line(error))
-                    log.warning("invalid snapshot chunk for %s: %s", effect.group, result.failure)
+                    result = effect.answer(Failed(first_line(error)))
+                    log.warning("invalid snapshot chunk for %s: %s", effect.group, first_line(error))
                 elif not isinstance(error, duckdb.Error):
                     raise
                 elif reason := self._recover(error):
@@ -404,16 +419,16 @@ class StateStore:
             self._on_event(FlushStalled(""))
         return result
 
-    def _write(self, effect: Flush | Load | Drop) -> list[Any]:
+    def _write(self, effect: StateWrite) -> Answered:
         if not self._file.has_pieces:
             self._convert()  # its first step, so that a new file never gets a large value in one row
         if isinstance(effect, Flush):
-            return self._flush(effect)
+            return effect.answer(self._flush(effect))
         if isinstance(effect, Drop):
             self._file.drop(effect.group)
         else:
             self._load(effect)
-        return []
+        return effect.answer(None)
 
     def _load(self, load: Load) -> None:
         mark = self._file.marks.get(load.group)
@@ -427,16 +442,15 @@ class StateStore:
         elif load.chunk:
             self._writer.load(load)
 
-    def _flush(self, flush: Flush) -> list[Any]:
+    def _flush(self, flush: Flush) -> Flushed:
         file, group, part = self._file, flush.group, flush.mark.handed.part
         if group not in file.marks:
             file.clear(group)
         if file.marks[group].last < flush.mark.last:  # otherwise a failed attempt was durable
             self._prepare(flush)
             self._flushed_bytes += self._writer.write(flush)
-        if flush.takes:
-            return [file.marks[group], self._taken_clients[part]]
-        return [file.marks[group], file.marks[part]] if flush.gives else [file.marks[group]]
+        clients = self._taken_clients[part] if flush.takes else ()
+        return Flushed(file.marks[group], file.marks[part] if flush.gives else None, clients)
 
     def _prepare(self, flush: Flush) -> None:
         """Read the clients of a part that the flush takes, and assign a space to its other new ranges."""
@@ -465,7 +479,7 @@ class StateStore:
         if is_new:
             self._checkpoint()  # a new table must not depend on WAL replay
 
-    def _free_batches(self, effect: Flush | Load | Drop) -> None:
+    def _free_batches(self, effect: StateWrite) -> None:
         """Free the flushed batches in small steps, so that the event loop gets the GIL in between."""
         freed = 0
         while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():

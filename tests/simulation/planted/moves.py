@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Flush, Mark
+from bus_kv.core.disk import Flush, Flushed, Mark
 from bus_kv.protocol.entry import RANGES
 from bus_kv.protocol.messages import checked_change
 from coordinator import view as cluster_view
@@ -33,8 +33,8 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     def give(self: Store, change: RangesChange) -> None:
         if change.lose:
             mark = replace(self.flusher.mark, handed=change.hand_over)
-            flush = Flush(0, self.group, {}, [], mark, gives=True)
-            self.query_disk(flush, lambda rows, _: self._on_handed(flush, rows[1]))
+            flush = Flush(self.group, {}, [], mark, gives=True)
+            self.query_disk(flush, partial(self._on_handed, flush))
 
     def as_primary(self: Store, change: RangesChange) -> None:
         change_ranges(self, change)
@@ -92,8 +92,8 @@ def giver_leaves_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
 def request_ids_stay_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     on_handed = Store._on_handed
 
-    def without_clients(self: Store, flush: Flush, told: Any) -> None:
-        on_handed(self, flush, [] if flush.takes else told)
+    def without_clients(self: Store, flush: Flush, flushed: Flushed) -> None:
+        on_handed(self, flush, flushed._replace(clients=()))
 
     monkeypatch.setattr(Store, "_on_handed", without_clients)
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bus_kv.core.disk import DiscardedRead, Mark, Trim, Truncation
-from bus_kv.core.machine import Answered, AppendCompleted, AppendStalled
+from bus_kv.core.disk import DiscardedRead, LogPage, Mark, Trim, Truncation
+from bus_kv.core.machine import AppendCompleted, AppendStalled
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from nodes.groups.hand_over import lacks_part
@@ -144,13 +144,13 @@ class Disk:
             if isinstance(read, DiscardedRead):
                 left = [item for item in self.discarded.get(read.group, []) if item[0] > read.reported]
                 self.discarded[read.group] = left
-                self._notify(Answered(read.ticket, left[:3]))
+                self._notify(read.answer(left[:3]))
                 continue
             epoch, seq = read.after
             log = self.entries.get(read.group, [])
             have = [(row.epoch, row.last) for row in log if row.last <= seq and row.epoch <= epoch]
             rows = [row for row in log if not have or row.last > seq][:5]
-            self._notify(Answered(read.ticket, [have[-1] if have else None, rows]))
+            self._notify(read.answer(LogPage(have[-1] if have else None, rows)))
 
     def _trim(self, trim: Trim) -> None:
         mark = self.state.group(trim.group).mark

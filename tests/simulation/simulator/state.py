@@ -9,20 +9,28 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.core.disk import (
     HEAD,
     NEVER_MS,
+    Answered,
     ChangesRead,
     ClientsOf,
     Drop,
+    Failed,
     Flush,
+    Flushed,
+    KeyPage,
     KeysIn,
     Load,
     Lookup,
     Mark,
+    OplogPage,
+    PointQuery,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
+    StateChunk,
+    StateWrite,
     Unread,
 )
-from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
+from bus_kv.core.machine import Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.logged import seqs_taken
@@ -33,7 +41,7 @@ from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Vio
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from bus_kv.core.disk import Query
+    from bus_kv.core.disk import ChangeRow, ClientRow, RecordRow
     from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.table import Record
     from tests.simulation.simulator.disk import Disk
@@ -77,7 +85,7 @@ class Group:
         self._loading = ALL_TOKENS
         self._walk: tuple[int, Ranges, dict[bytes, Record]] = (1, Ranges(), {})
 
-    def apply(self, flush: Flush, part: Group | None = None) -> list[Any]:
+    def apply(self, flush: Flush, part: Group | None = None) -> Flushed:
         """Apply a flush and return its result. A giver's flush fills `part`, and a taker's empties it."""
         if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
             raise Violation(f"R11: group {flush.group} has written a key that it does not have")
@@ -85,18 +93,15 @@ class Group:
         for logged in flush.imports:
             self._import(logged)
         self._write(flush)
-        more: list[Any] = []
-        if flush.gives:
-            more = [self._give(part or Group())]
-        if flush.takes:
-            more = [self._take(part or Group())]
+        given = self._give(part or Group()) if flush.gives else None
+        clients = self._take(part or Group()) if flush.takes else ()
         if flush.lost:
             self._count(-1, *self._sizes(flush.lost))
             self.delete_ranges(flush.lost)
         if flush.recount:
             keys, size = self._sizes(ALL_TOKENS)
             self.mark = replace(self.mark, keys=keys, data_bytes=size)
-        return [self.mark, *more]
+        return Flushed(self.mark, given, clients)
 
     def _import(self, logged: Import) -> None:
         for seq, row in enumerate(decode_chunk(logged.chunk).to_pylist(), logged.first):
@@ -188,36 +193,42 @@ class Group:
                     self.rolled_back[logged.epoch, seq] = key
                     seq += 1
 
-    def answer(self, query: Query) -> list[Any]:
-        answers: dict[type, Callable[[Any], list[Any]]] = {
-            Lookup: self._lookup,
-            KeysIn: self._keys_in,
-            RequestsOf: self._requests_of,
-            SaveRecords: self._save,
-            SnapshotRead: self._chunk,
-            ClientsOf: self._chunk,
-            ChangesRead: self._changes,
-        }
-        return answers[type(query)](query)
+    def answer(self, query: PointQuery) -> Answered:
+        match query:
+            case Lookup():
+                return query.answer(self._lookup(query))
+            case KeysIn():
+                return query.answer(self._keys_in(query))
+            case RequestsOf():
+                return query.answer(self._requests_of(query))
+            case SaveRecords():
+                return query.answer(self._save(query))
+            case SnapshotRead():
+                return query.answer(self._chunk(query))
+            case ClientsOf():
+                return query.answer([*self.clients.items()])
+            case ChangesRead():
+                return query.answer(self._changes(query))
+        raise NotImplementedError(query)
 
-    def _changes(self, query: ChangesRead) -> list[Any]:
+    def _changes(self, query: ChangesRead) -> OplogPage:
         start, end = query.keys
-        rows = [
-            (epoch, seq, token, value, kind, outcome, time_ms, ends_ms)
+        rows: list[ChangeRow] = [
+            (epoch, seq, token, value, kind, outcome, time_ms, ends_ms, None)
             for epoch, seq, kind, token, value, *_, time_ms, outcome, ends_ms in self.oplog
             if query.after < (epoch, seq) <= query.last
             and query.ranges.has(token)
             and start <= key_in(token)
             and (end is None or key_in(token) < end)
         ]
-        return [[], *sorted(rows)[: query.limit]]
+        return OplogPage([], sorted(rows)[: query.limit])
 
     def _save(self, query: SaveRecords) -> list[str]:
         prefixes = sorted({key[:PREFIX_BYTES] for key in self.rows})
         names = [query.keyspaces.get(prefix, keyspace_in(prefix)[0]) for prefix in prefixes]
         return [f"{query.group}-{name}.parquet" for name in names]
 
-    def _requests_of(self, query: RequestsOf) -> list[Any]:
+    def _requests_of(self, query: RequestsOf) -> list[ClientRow]:
         spans: dict[str, list[tuple[int, int]]] = {}
         for client, first, last in query.spans:
             spans.setdefault(client, []).append((first, last))
@@ -227,7 +238,7 @@ class Group:
                 runs[client].append(run)
         return [(c, -1, self.clients.get(c, -1) if c in query.unlisted else None, runs[c]) for c in spans]
 
-    def _keys_in(self, query: KeysIn) -> list[Any]:
+    def _keys_in(self, query: KeysIn) -> KeyPage:
         """A walk reads all keys at its first page, so later pages are outdated."""
         if self._walk[:2] != (query.walk, query.ranges):
             self._walk = (self._walk[0] + 1, query.ranges, {key: record for key, (_, record) in self.rows.items()})
@@ -238,26 +249,24 @@ class Group:
             HEAD.pack(len(v), epoch, seq, ends or NEVER_MS, 0) for v, epoch, seq, ends in map(records.__getitem__, keys)
         ]
         self._walk = (number, ranges - Ranges([ranges[0], end]), records)
-        return [number, end, keys, b"".join(heads)]
+        return KeyPage(number, end, keys, b"".join(heads))
 
-    def _lookup(self, query: Lookup) -> list[Any]:
+    def _lookup(self, query: Lookup) -> list[RecordRow]:
         heads = [(key, *self.rows[key][1]) for key in query.heads if key in self.rows]
         whole = [(key, *self.rows[key][1]) for key in query.whole if key in self.rows]
-        return [(key, Unread(len(value)), *rest) for key, value, *rest in heads] + whole
+        return [*[(row[0], Unread(len(row[1])), *row[2:]) for row in heads], *whole]
 
-    def _chunk(self, query: SnapshotRead | ClientsOf) -> list[Any]:
+    def _chunk(self, query: SnapshotRead) -> StateChunk:
         """Return a chunk of two keys, or finally the remaining tables. Writes after `last` are omitted."""
-        if isinstance(query, ClientsOf):
-            return [*self.clients.items()]
-        after, keys = query.cursor[3][0] if query.cursor else b"", sorted(self.rows)
-        page = [key for key in keys if key > after][:2]
-        last = tuple(query.last)
+        after, last = query.cursor[3][0] if query.cursor and query.cursor[3] else b"", query.last
+        assert isinstance(after, bytes)
+        page = [key for key in sorted(self.rows) if key > after][:2]
         if page:
             rows = [(key, self.rows[key]) for key in page if self.rows[key][1][1:3] <= last]
-            return ["rows", pickle.dumps(rows), ["kv", 0, 1, [page[-1]]]]
+            return StateChunk("rows", pickle.dumps(rows), ("kv", 0, 1, [page[-1]]))
         oplog = [row for row in self.oplog if row[:2] <= last]
         requests = [(c, run) for c, run in self.requests if (run.epoch, run.first) <= last]
-        return ["rest", pickle.dumps((oplog, requests, self.rolled_back)), None]
+        return StateChunk("rest", pickle.dumps((oplog, requests, self.rolled_back)), None)
 
     def load(self, load: Load) -> None:
         if load.mark is not None:
@@ -284,7 +293,7 @@ class State:
         self._random = world.random(f"state/{name}")
         self.groups: dict[str, Group] = {}
         self._notify: Callable[[Any], None] = lambda _: None
-        self._flushes: list[Flush | Load | Drop] = []
+        self._flushes: list[StateWrite] = []
         self._life = 0
         self.query_ns = QUERY_NS
         self._is_written = False
@@ -306,25 +315,26 @@ class State:
     def parts(self) -> dict[str, Mark]:
         return {name: mark for name, mark in self.marks.items() if is_part(name)}
 
-    def submit(self, effect: Flush | Load | Drop | Query) -> None:
+    def submit(self, effect: StateWrite | PointQuery) -> None:
         life = self._life
-        if isinstance(effect, Flush | Load | Drop):
+        if isinstance(effect, StateWrite):
             self._flushes.append(effect)
             if len(self._flushes) == 1:
                 self._begin_flush()
             return
         look_ns = self._random.randint(*self.query_ns)
         tell_ns = look_ns + self._random.randint(*self.query_ns)
-        name = effect.group  # type: ignore[union-attr]  # no SQL here
+        name = effect.group
 
         def look() -> None:
             if life != self._life:
                 return
             if is_part(name) and name not in self.parts:
-                reply = Answered(effect.ticket, failure="no such part")
+                reply = effect.answer(Failed("no such part"))
             else:
-                failure = "unreadable just now" if self._random.random() < 0.002 else None
-                reply = Answered(effect.ticket, self.group(name).answer(effect), failure)
+                reply = self.group(name).answer(effect)
+                if self._random.random() < 0.002:
+                    reply = effect.answer(Failed("unreadable just now"))
             self._world.after(tell_ns - look_ns, lambda: self._tell(life, reply))
 
         self._world.after(look_ns, look)
@@ -349,8 +359,7 @@ class State:
             return
         effect = self._flushes[0]
         is_chunk = isinstance(effect, Load) and bool(effect.table)
-        failure = "refused" if is_chunk and self._random.random() < 0.02 else None
-        reply = Answered(effect.ticket, [] if failure else self._write(effect), failure)
+        reply = effect.answer(Failed("refused")) if is_chunk and self._random.random() < 0.02 else self._write(effect)
         self._is_written = True
         self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, reply))
 
@@ -381,16 +390,16 @@ class State:
             if not (group.mark.last and (is_part(id) or id in self._disk.replicas)):
                 group.clear()  # an incomplete snapshot, or a deleted group
 
-    def _write(self, effect: Flush | Load | Drop) -> list[Any]:
+    def _write(self, effect: StateWrite) -> Answered:
         group = self.group(effect.group)
         if isinstance(effect, Flush):
             part = self.group(effect.mark.handed.part) if effect.gives or effect.takes else None
-            return group.apply(effect, part)
+            return effect.answer(group.apply(effect, part))
         if isinstance(effect, Drop):
             group.clear()
         else:
             group.load(effect)
-        return []
+        return effect.answer(None)
 
 
 def _marks(groups: dict[str, Group]) -> dict[str, Mark]:

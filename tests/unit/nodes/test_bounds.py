@@ -64,7 +64,7 @@ def test_requests_that_wait_for_the_disk_are_bounded_in_bytes() -> None:
     assert isinstance(waiting[3][0], Overloaded)
     cold.turn()
     query, on_done = cold.take(Lookup)
-    on_done([], None)
+    on_done([])
     assert query.heads == [b"0", b"1", b"2"]
     cold.turn()
     assert all(not isinstance(answers[0], BusKVError) for answers in waiting[:3])

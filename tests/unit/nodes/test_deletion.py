@@ -82,7 +82,7 @@ def test_another_group_of_that_id_begins_when_nothing_is_left_of_the_old_one() -
     assert holder.store_says(RECREATED) == ["g"]
     (drop,) = [effect for effect in holder.turn()[0] if isinstance(effect, Drop)]
     assert "g" not in holder.node.replicas
-    holder.node._disk_queries.pop(drop.ticket)([], None)
+    holder.node._disk_queries.pop(drop.ticket)(None)
     assert holder.node.replicas.use("g").log.promised == (3, "t")
 
 
@@ -102,7 +102,7 @@ def test_the_state_keeps_nothing_of_a_dropped_group(tmp_path: Path) -> None:
     state, writers = State(tmp_path), [Writer("g"), Writer("kept")]
     for writer in writers:
         state.do(writer.flush(puts(tokens(b"a", b"b"), client="c", numbers=[1, 2])))
-    state.ask(Drop(1, "g"))
+    state.ask(Drop("g"))
     assert state.contents("g") == Writer().on_disk
     again = Writer("g")
     state.do(again.flush(puts(tokens(b"c"))))

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.disk import Flush, Mark, Trim
-from bus_kv.core.machine import Answered
+from bus_kv.core.disk import Flush, Flushed, Mark, Trim
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import DELETE, Batch
 from nodes.kv.flush import FLUSH_MEMORY_SHARE, RECORDS_PER_TURN, Committed, Flusher, free_some
@@ -74,8 +73,8 @@ def test_a_large_backlog_is_split_into_several_flushes(tmp_path: Path) -> None:
         newest = flushing.versions[flushing.last].items()
         unflushed = [key for key, (_, seq) in newest if seq > flushing.flusher.mark.last]
         assert all(flushing.table.get(key) is not UNKNOWN for key in unflushed)
-        assert isinstance(state.do(flush), Answered), "without a stall"
-        on_done([flush.mark], None)
+        assert isinstance(state.do(flush), Flushed), "without a stall"
+        on_done(Flushed(flush.mark))
         rows = state.fetch("SELECT key, epoch, seq FROM state.kv_1")
         assert {key: (e, s) for key, e, s in rows} == flushing.versions[flush.mark.last]
         flushes += 1
@@ -109,7 +108,7 @@ def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
         flush, on_done = asked.pop()
         assert flush.records.keys() == {b"k"}
         disk |= flush.records
-        on_done([flush.mark], None)
+        on_done(Flushed(flush.mark))
     assert disk == {b"k": None}
     assert (table.dirty, table.frozen) == ({}, {})
 
@@ -119,7 +118,7 @@ def test_a_barrier_waits_for_the_whole_backlog() -> None:
     flushing.flusher.barrier(lambda: passed.append("passed"))
     while (item := flushing.next_flush()) is not None:
         assert passed == []
-        item[1]([item[0].mark], None)
+        item[1](Flushed(item[0].mark))
     assert passed == ["passed"]
 
 
@@ -149,7 +148,7 @@ def test_members_flush_in_turn(per_second: int) -> None:
         assert len(asked) <= 1, "only one member flushes at a time"
         for at, on_done in asked:
             order.append(at)
-            on_done([Mark(1, seq)], None)
+            on_done(Flushed(Mark(1, seq)))
         asked.clear()
     assert len(order) >= 9
     assert order == [(order[0] + n) % 3 for n in range(len(order))]
@@ -174,7 +173,7 @@ def flushed_log(**knobs: Any) -> Flusher:
         flusher.add(Committed([], [], 10, Mark(1, seq)), 0)
     flusher.end_turn(1 << 62)
     [(flush, on_done)] = asked
-    on_done([flush.mark], None)
+    on_done(Flushed(flush.mark))
     return flusher
 
 

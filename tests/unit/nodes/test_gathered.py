@@ -64,7 +64,7 @@ class Primary(Alone):
     def __init__(self, state: State, group: str = "g1", parts: dict[str, Mark] | None = None, **knobs: Any) -> None:
         mark = state.store.marks().get(group, Mark())
         self.state, self.parts = state, {} if parts is None else parts
-        super().__init__(Knobs(**knobs), Recovered(mark, state.ask(ClientsOf(0, group)), self.parts), group)
+        super().__init__(Knobs(**knobs), Recovered(mark, state.ask(ClientsOf(group)), self.parts), group)
         self.log.start, self.log.epoch = (mark.epoch, mark.last), mark.epoch + 1
         self.queries: list[Any] = []
 
@@ -85,7 +85,7 @@ class Primary(Alone):
                 return
             query, on_done = self.asked.pop(0)
             self.queries.append(query)
-            on_done(self.state.ask(query), None)
+            on_done(self.state.ask(query))
 
     def flush(self) -> None:
         self.commit()
@@ -182,7 +182,7 @@ def test_a_result_that_has_left_the_window_is_not_executed_again(primary: Primar
     primary.flush()
     primary.state.store.close()
     primary.state = State(tmp_path / "state", dedup_window_ms=1000)
-    primary.state.ask(Drop(1, "nobody"))  # retention follows the first write
+    primary.state.ask(Drop("nobody"))  # retention follows the first write
     primary.state.store.close()
     primary.state = State(tmp_path / "state")
     reply = Primary(primary.state).send(column(WRITES[0], ("mill", 1, PUT, b"c", b""), ("shop", 10, PUT, b"d", b"")))
@@ -270,9 +270,10 @@ def test_history_and_watches_show_the_client_and_the_ttl_of_each_write(primary: 
     ids = [("farm", 1), ("shop", 9), ("bank", 4), ("mill", 6), ("farm", 3), ("shop", 1)]
     shown, ends = [f"{b.shown_client(client)}:{n}" for client, n in ids], [None, None, 1070, None, None, 2000]
     (chunk,) = primary.store.recent.chunks_after((1, 1))
-    assert [chunk.row(i, details=True)[7:9] for i in range(6)] == [*zip(ends, shown, strict=True)]
+    rows = [chunk.row(i, details=True) for i in range(6)]
+    assert [(row[7], row[8] and row[8][0]) for row in rows] == [*zip(ends, shown, strict=True)]
     assert primary.state.view("oplog", "request_id") == [[id] for id in shown]
-    history = primary.state.ask(HistoryOf(1, "g1", PREFIX + b"a", None, 9, 999))
+    history = primary.state.ask(HistoryOf("g1", PREFIX + b"a", None, 9, 999))
     assert [f"{client}:{number}" for *_, client, number in history] == [shown[3], shown[1]]
     assert [record[3] for record in primary.state.contents("g1").kv.values()] == [None, 1070, None, None, 2000]
     assert primary.store.latest([PREFIX + b"d", PREFIX + b"e"])[0] == [(b"", 1, 6, None), (b"", 1, 7, 2000)]

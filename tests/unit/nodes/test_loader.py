@@ -38,7 +38,7 @@ def test_a_write_reads_nothing_from_disk(kind: int, outcome: int) -> None:
 def test_while_the_index_is_built_a_write_looks_up_heads_and_a_get_values() -> None:
     rig = OnDisk(LARGE)
     put, get = send(rig, b.PUT, KEYS[:1]), send(rig, b.GET, [KEYS[1], b"none"])
-    assert rig.answer_all(Lookup) == [Lookup(0, "g1", [*KEYS[:2], b"none"], []), Lookup(0, "g1", [], KEYS[1:2])]
+    assert rig.answer_all(Lookup) == [Lookup("g1", [*KEYS[:2], b"none"], []), Lookup("g1", [], KEYS[1:2])]
     assert rig.store.table.unindexed
     assert (put[0].outcomes, get[0].values) == (bytes([b.REPLACED]), [LARGE[KEYS[1]], None])
 
@@ -60,10 +60,10 @@ def test_a_value_that_is_overwritten_and_flushed_during_its_lookup_is_read_again
     get = send(rig, b.GET, KEYS[:1])
     rig.store.end_turn(is_primary=True)
     lookup, on_rows = rig.asked.pop()
-    rows = rig.disk.answer(lookup)
+    rows = rig.disk.answer(lookup).result
     rig.put(KEYS[0], b"new")
     rig.flush()
-    on_rows(rows, None)
+    on_rows(rows)
     rig.answer_all()
     assert get[0].values == [b"new"]
 
@@ -86,7 +86,7 @@ def test_repeated_requests_are_looked_up_together() -> None:
     def answer() -> Any:
         ((query, on_done),) = rig.asked
         rig.asked.clear()
-        on_done(rig.disk.answer(query), None)
+        on_done(rig.disk.answer(query).result)
         return query.spans
 
     ask("first", "shop", range(7, 8))

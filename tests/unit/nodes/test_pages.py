@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from bus_kv.core.disk import Failed
 from bus_kv.core.machine import Responded, Stored
 from bus_kv.errors import Overloaded, WrongShard
 from bus_kv.knobs import SECOND_NS
@@ -82,6 +83,6 @@ def test_a_group_queues_a_limited_number_of_exports() -> None:
         scans.export(request, answers.append)
     assert [type(answer) for answer in answers] == [Overloaded]
     _, on_rows = alone.asked.pop()
-    on_rows([], "the disk is busy")
+    on_rows(Failed("the disk is busy"))
     scans.export(request, answers.append)
     assert len(alone.asked) == EXPORTS_MAX, "a failed export frees its place"

@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from bus_kv.core.disk import EntryRow, Flush, KeysIn, Lookup
+from bus_kv.core.disk import EntryRow, Flush, Flushed, KeysIn, Lookup
 from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
@@ -146,17 +146,16 @@ class ReplicaMachine(RuleBasedStateMachine):
         i = waiting[index % len(waiting)]
         query, on_done, _ = self.asked[i]
         if isinstance(query, Flush):
-            self.disk.apply(query)
-            self.asked[i] = (query, on_done, [self.disk.mark])
+            self.asked[i] = (query, on_done, self.disk.apply(query))
         else:
-            self.asked[i] = (query, on_done, self.disk.answer(query))
+            self.asked[i] = (query, on_done, self.disk.answer(query).result)
 
     @rule(index=st.integers(0, 3))
     def deliver_result(self, index: int) -> None:
         ready = [i for i, (_, _, rows) in enumerate(self.asked) if rows is not None]
         if ready:
             _, on_done, rows = self.asked.pop(ready[index % len(ready)])
-            on_done(rows, None)
+            on_done(rows)
             self.turn()
 
     @rule()
@@ -168,7 +167,7 @@ class ReplicaMachine(RuleBasedStateMachine):
                 if rows is None:
                     self.disk.apply(query)
                 del self.asked[i]
-                on_done(rows or [self.disk.mark], None)
+                on_done(rows or Flushed(self.disk.mark))
                 return self.turn()
         return None
 
@@ -630,7 +629,7 @@ def test_a_record_read_before_a_flush_is_not_used_after_it() -> None:
     for key in (b"c", b"d"):
         machine.write([(key, b"3")])
     machine.flush_overtakes()
-    deliver([], None)
+    deliver([])
     machine.turn()
     machine.wait_for_the_disk()
 
@@ -641,7 +640,7 @@ def answer_lookups(machine: ReplicaMachine) -> None:
         if at is None:
             return
         query, on_done, _ = machine.asked.pop(at)
-        on_done(machine.disk.answer(query), None)
+        on_done(machine.disk.answer(query).result)
         machine.turn()
 
 
@@ -700,7 +699,7 @@ def test_runs_are_not_used_after_a_flush_during_a_second_lookup() -> None:
         machine.deliver_result(0)
     at = next(i for i, (query, _, _) in enumerate(machine.asked) if isinstance(query, Lookup))
     query, on_done, _ = machine.asked.pop(at)
-    on_done(machine.disk.answer(query), None)
+    on_done(machine.disk.answer(query).result)
     machine.turn()
     machine.flush_overtakes()
     machine.wait_for_the_disk()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import EntryRow
+from bus_kv.core.disk import EntryRow, LogPage
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.protocol.batch import BatchReply
 from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord
@@ -520,8 +520,8 @@ def test_a_fetch_before_the_start_of_the_log_gets_trimmed(trio: Trio, begins: tu
     replica, replies = trio.nodes["n1"].replica, list[dict[str, Any]]()
     first, records = begins[1] + 1, [LogRecord(OPENING, {})]
     body = LogEntry("g1", begins[0], first, first, begins, 0, records).encode()
-    rows = [None, [EntryRow("g1", first, begins[0], body)]]
-    reply_to_fetch(replica.log, replica.log.promised, (3, 5), replies.append, rows, None)
+    page = LogPage(None, [EntryRow("g1", first, begins[0], body)])
+    reply_to_fetch(replica.log, replica.log.promised, (3, 5), replies.append, page)
     assert [answer["type"] for answer in replies] == [expected]
 
 

@@ -2,8 +2,8 @@
 
 import json
 
-from bus_kv.core.disk import Flush, HistoryOf, Mark
-from bus_kv.core.machine import Answered, AppendCompleted, Publish, Received, Responded, SendRequest, Span
+from bus_kv.core.disk import Flush, Flushed, HistoryOf, Mark
+from bus_kv.core.machine import AppendCompleted, Publish, Received, Responded, SendRequest, Span
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.subjects import Subjects
@@ -26,7 +26,7 @@ def test_a_query_whose_disk_is_late_is_answered_once_at_its_deadline():
             if ready.append:
                 node.step(AppendCompleted(ready.append.ticket), node.now_ns)
             for flush in [e for e in ready.effects if isinstance(e, Flush)]:
-                node.step(Answered(flush.ticket, [flush.mark]), node.now_ns)
+                node.step(flush.answer(Flushed(flush.mark)), node.now_ns)
 
     log = node.membership.new_replica(group, Recovered(Mark(ranges=WHOLE))).log
     log.open(group, 0)
@@ -39,7 +39,7 @@ def test_a_query_whose_disk_is_late_is_answered_once_at_its_deadline():
     [read] = [e for e in effects if isinstance(e, HistoryOf)]
 
     node.on_deadline(10 * SECOND_NS)
-    node.step(Answered(read.ticket, []), 11 * SECOND_NS)
+    node.step(read.answer([]), 11 * SECOND_NS)
     end_turns()
 
     replies = [e.body for e in effects if isinstance(e, Publish) and e.subject == "inbox"]

@@ -44,7 +44,7 @@ def rig() -> OnDisk:
 def test_scans_look_up_only_their_values_together_and_once(rig: OnDisk) -> None:
     requests = [replace(EVERYTHING, start=key) for key in (KEYS[0], KEYS[500])]
     pages = [start(rig, request) for request in requests]
-    assert rig.answer_all() == [Lookup(0, "g1", [], KEYS[:10] + KEYS[500:510])]
+    assert rig.answer_all() == [Lookup("g1", [], KEYS[:10] + KEYS[500:510])]
     assert [item["value"] for item in pages[1][0]["items"]] == [key.upper() for key in KEYS[500:510]]
     assert [start(rig, request) for request in requests] == pages
 
@@ -63,7 +63,7 @@ def test_a_scan_waits_until_its_own_range_is_indexed() -> None:
     rig.store.end_turn(is_primary=True)
     query, on_rows = rig.asked.pop()
     assert first == []
-    on_rows(rig.disk.answer(query), None)
+    on_rows(rig.disk.answer(query).result)
     assert (first, last) == ([{"count": 1, "next": None}], [])
     rig.answer_all()
     assert last == first

@@ -8,8 +8,8 @@ from zlib import crc32
 
 import pytest
 
-from bus_kv.core.disk import Flush, Load, Mark, Trim
-from bus_kv.core.machine import Answered, AppendCompleted, Received
+from bus_kv.core.disk import Failed, Flush, Flushed, Load, Mark, Trim
+from bus_kv.core.machine import AppendCompleted, Received
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.shard_map import Member
@@ -95,10 +95,10 @@ def test_a_learner_restarts_the_transfer_after_an_unwritable_chunk() -> None:
     node.step(AppendCompleted(append.ticket), node.now_ns)
     loads = loads_in(node)
     assert [load.table for load in loads] == [""]
-    node.step(Answered(loads[0].ticket), node.now_ns)
+    node.step(loads[0].answer(None), node.now_ns)
     loads = loads_in(node)
     assert [load.table for load in loads] == ["kv"]
-    node.step(Answered(loads[0].ticket, failure="a key is there twice"), node.now_ns)
+    node.step(loads[0].answer(Failed("a key is there twice")), node.now_ns)
     assert [(load.table, load.mark) for load in loads_in(node)] == [("", None)]
     learner.ask_for_snapshot()
     assert node.replicas.use("g1").log.is_learner
@@ -115,7 +115,7 @@ def test_a_learner_writes_chunks_together_and_stops_asking_while_its_disk_is_beh
     assert append is not None
     node.step(AppendCompleted(append.ticket), node.now_ns)
     [clear] = loads_in(node)
-    node.step(Answered(clear.ticket), node.now_ns)
+    node.step(clear.answer(None), node.now_ns)
     for _ in range(30):
         node.membership.snapshots.on_deadline(node.now_ns + SECOND_NS // 100)
         if learner.calls:
@@ -135,7 +135,7 @@ def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> N
     [load] = loads_in(node)
     assert (load.table, load.mark) == ("", None)
     assert node.replicas.use("g1").log.base_seq > node.replicas.use("g1").log.last[1], "it accepts no entries"
-    node.step(Answered(load.ticket), node.now_ns)
+    node.step(load.answer(None), node.now_ns)
     assert loads_in(node) == []
     assert not node.membership.snapshots._transfers
     assert node.replicas.use("g1").log.base_seq == node.replicas.use("g1").log.last[1] == 0
@@ -185,7 +185,7 @@ def test_the_log_is_not_trimmed_while_a_replica_fetches(type: str) -> None:
         node.replicas.use("g1")
         effects = node.take_ready(node.now_ns + after_s * SECOND_NS).effects
         for flush in [effect for effect in effects if isinstance(effect, Flush)]:
-            node.step(Answered(flush.ticket, [flush.mark]), node.now_ns)
+            node.step(flush.answer(Flushed(flush.mark)), node.now_ns)
         return [effect for effect in effects if isinstance(effect, Trim)]
 
     epoch, nonce = replica.log.promised

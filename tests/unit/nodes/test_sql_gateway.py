@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 import cbor2
 import pytest
 
-from bus_kv.core.disk import Feed, Sql
+from bus_kv.core.disk import Failed, Feed, Sql
 from bus_kv.core.machine import Publish, RowsWanted, SendRequest
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import SECOND_NS, Knobs
@@ -71,7 +71,7 @@ class Asker(Context):
         [feed] = self.take(Feed)
         assert feed.piece is None
         assert [cbor2.loads(end.body)["type"] for end in self.take(Publish)] == ["sql_end"] * 2
-        self._disk_queries.pop(feed.ticket)([], "stopped")
+        self._disk_queries.pop(feed.ticket)(Failed("stopped"))
         self.now_ns += SECOND_NS
         self.sql.on_deadline(self.now_ns)
 

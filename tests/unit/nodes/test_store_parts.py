@@ -44,7 +44,7 @@ class Side(Alone):
                 return
             query, on_done = self.asked.pop(0)
             is_flush = isinstance(query, Flush)
-            on_done(self.disk.apply(query, self._part) if is_flush else self.disk.answer(query), None)
+            on_done(self.disk.apply(query, self._part) if is_flush else self.disk.answer(query).result)
         raise AssertionError("the store keeps asking")
 
     def do(self, batch: Batch, handed: int | None = None) -> Any:

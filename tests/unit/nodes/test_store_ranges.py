@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import Flush
+from bus_kv.core.disk import Flush, Flushed
 from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
@@ -46,7 +46,7 @@ class Owner(Alone):
             flush, on_done = self.asked.pop()
             assert isinstance(flush, Flush)
             self.disk.apply(flush)
-            on_done([self.disk.mark], None)
+            on_done(Flushed(self.disk.mark))
 
     def refuses(self, *keys: bytes) -> bool:
         batch, failures = Batch(bytes([b.GET]) * len(keys), [*keys]), list[Any]()
@@ -179,5 +179,5 @@ def test_a_request_from_the_callback_of_a_reply_reads_the_values_that_it_needs()
     while not replies:
         owner.store.loader.start_lookup()
         lookup, on_rows = owner.asked.pop()
-        on_rows(owner.disk._lookup(lookup), None)
+        on_rows(owner.disk._lookup(lookup))
     assert replies[0].outcomes == bytes([b.REPLACED])

@@ -131,7 +131,7 @@ def test_the_oplog_lists_a_rolled_back_operation_once(tmp_path: Path, row: Entry
         logged.batch.keys = [PREFIX + key for key in logged.batch.keys]
     for group in ("g1", "g2"):
         for last in (20, 21):  # two replicas report it
-            state.do(Flush(last, group, {}, [], Mark(2, last, ranges=WHOLE), lost * 2))
+            state.do(Flush(group, {}, [], Mark(2, last, ranges=WHOLE), lost * 2))
     query = "SELECT group_id, epoch, seq, op, key, value, outcome FROM oplog ORDER BY group_id"
     rolled_back = [[group, 1, row.last, "put", b"lost", b"1", "rolled_back"] for group in ("g1", "g2")]
     assert state.sql(query, "g1", "g2") == rolled_back
@@ -158,20 +158,20 @@ def test_the_log_deletes_reported_entries(tmp_path: Path) -> None:
     log, events = opened_log(tmp_path)
     rows = [EntryRow("g1", seq, 1, b"x" * 10) for seq in (1, 2, 3)]
     truncate_all(log, rows)
-    log.read(DiscardedRead(3, "g1", 0, 2 * (10 + ENTRY_BYTES)))
+    log.read(DiscardedRead("g1", 0, 2 * (10 + ENTRY_BYTES)))
     log.close()
-    first, second = events[-1].rows
+    first, second = events[-1].result
     assert (first[1], second[1]) == (rows[0], rows[1])
     log, events = opened_log(tmp_path)
     assert log.has_discarded("g1")
-    log.read(DiscardedRead(1, "g1", second[0], 20))
+    log.read(DiscardedRead("g1", second[0], 20))
     log.close()
-    [(place, third)] = events[-1].rows
+    [(place, third)] = events[-1].result
     assert third == rows[2]
     log, events = opened_log(tmp_path)
-    log.read(DiscardedRead(1, "g1", place, 20))
+    log.read(DiscardedRead("g1", place, 20))
     log.close()
-    assert events[-1].rows == []
+    assert events[-1].result == []
     log, _ = opened_log(tmp_path)
     assert not log.has_discarded("g1")
     log.close()
@@ -181,6 +181,6 @@ def test_discarded_entries_are_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(log_module, "DISCARDED_BYTES_MAX", 25)
     log, events = opened_log(tmp_path)
     truncate_all(log, [EntryRow("g1", seq, 1, b"x" * 10) for seq in (1, 2, 3)])
-    log.read(DiscardedRead(3, "g1", 0, 1000))
+    log.read(DiscardedRead("g1", 0, 1000))
     log.close()
-    assert [row.last for _, row in events[-1].rows] == [2, 3]
+    assert [row.last for _, row in events[-1].result] == [2, 3]

@@ -33,14 +33,15 @@ def test_the_oplog_is_read_in_pages_in_the_order_of_versions(tmp_path: Path) -> 
     for epoch in (3, 5):
         writer.epoch = epoch
         state.ask(writer.flush(puts(tokens(b"z", b"a", b"b"), b"v" * 100), expires_at=5000))
-    query = ChangesRead(1, "g1", Ranges([WHOLE[0], MIDDLE]), ALL_KEYS, (3, 2), (5, 6), 10, 10**6)
+    query = ChangesRead("g1", Ranges([WHOLE[0], MIDDLE]), ALL_KEYS, (3, 2), (5, 6), 10, 10**6)
 
     def versions(**changes: object) -> list[tuple[int, int]]:
-        return [row[:2] for row in state.ask(replace(query, **changes))[1:]]  # type: ignore[arg-type]
+        return [row[:2] for row in state.ask(replace(query, **changes)).rows]  # type: ignore[arg-type]
 
     assert versions() == [(3, 3), (5, 5), (5, 6)]
     assert versions(last=(5, 5)) == versions(limit=2) == versions(bytes_max=150) == [(3, 3), (5, 5)]
-    assert state.ask(query)[1][2:] == (*tokens(b"b"), b"v" * 100, 1, 1, 1000, 5000)
+    assert state.ask(query).rows[0][2:] == (*tokens(b"b"), b"v" * 100, 1, 1, 1000, 5000, None)
+    assert state.ask(replace(query, details=True)).rows[0][8] == (None, False, None)
     state.store.close()
 
 
@@ -59,12 +60,12 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
     for _ in range(2):  # the second pass deletes nothing, and must keep the record
         state.store.close()
         state = State(tmp_path, oplog_keep_s=2)
-        state.ask(Drop(1, "nobody"))
+        state.ask(Drop("nobody"))
     state.store.close()
     state, learner = State(tmp_path), State(tmp_path / "learner")
     transfer(state, learner, replace(state.store.marks()["g1"], epoch=7), chunk_bytes=2200)
     for node in (state, learner):
-        forgotten, *rows = node.ask(ChangesRead(1, "g1", WHOLE, ALL_KEYS, (0, 0), (9, 9), 10, 10**6))
+        forgotten, rows = node.ask(ChangesRead("g1", WHOLE, ALL_KEYS, (0, 0), (9, 9), 10, 10**6))
         assert sorted(forgotten) == [(WHOLE[0], MIDDLE, 1, 3, 1, 1000), (MIDDLE, WHOLE[1], 2, 7, 2, 2000)]
         assert [row[:2] for row in rows] == [(4, 3)]
         node.store.close()
@@ -83,7 +84,7 @@ def test_the_record_of_a_taker_does_not_spread_to_what_the_giver_has_kept(tmp_pa
     for _ in range(3):
         state.store.close()
         state = State(tmp_path, oplog_keep_s=2)
-        state.ask(Drop(1, "nobody"))
+        state.ask(Drop("nobody"))
     assert state.fetch("FROM state.forgotten") == [(MIDDLE, WHOLE[1], 1, 3, 1, 1000)]
     state.store.close()
 

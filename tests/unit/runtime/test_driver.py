@@ -124,7 +124,7 @@ class Writing(Patient):
 
     def take_ready(self, now_ns: int) -> Ready:
         del now_ns
-        read = LogRead(1, "s1", (0, 0), 100)
+        read = LogRead("s1", (0, 0), 100)
         return Ready([read, Publish("to others", b""), Halt(0, "")], Append(1, [], []))
 
 

@@ -60,7 +60,7 @@ def test_deleted_pages_are_not_overwritten(log: Log, tmp_path: Path) -> None:
     for seq in range(count + 1, 2 * count + 1):
         log.append(seq, EntryRow("g1", seq, 1, b"x"))
         log.until_completed(seq)
-    log.log.read(LogRead(0, "g1", (1, 2 * count), 1))  # runs after the last trim
+    log.log.read(LogRead("g1", (1, 2 * count), 1))  # runs after the last trim
     log.events.get(timeout=DEADLINE_S)
     with sqlite3.connect(tmp_path / LOG_NAME) as reader:
         assert reader.execute("SELECT min(last) FROM entries").fetchone() == (count + 1,)
@@ -101,8 +101,8 @@ def test_a_read_of_many_small_entries_fits_into_one_message(log: Log) -> None:
     sizes = Sizes(1 << 20)
     log.append(1, *(EntryRow("g1", i, 1, b"x" * 60) for i in range(1, 20_001)))
     log.until_completed(1)
-    log.log.read(LogRead(2, "g1", (0, 0), sizes.entry))
+    log.log.read(LogRead("g1", (0, 0), sizes.entry))
     answer = log.events.get(timeout=DEADLINE_S)
-    _, rows = answer.rows
+    _, rows = answer.result
     assert len(rows) > 10_000
     assert len(encode_cbor({"entries": [row.body for row in rows]})) <= sizes.message

@@ -8,8 +8,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from bus_kv.core.disk import Feed
-from bus_kv.core.machine import Answered, RowsWanted
+from bus_kv.core.disk import Failed, Feed
+from bus_kv.core.machine import RowsWanted
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.ranges import Ranges
 from nodes.storage.sandbox.check import SqlRefused
@@ -41,14 +41,14 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[State]:
     state.store.close()
 
 
-def answer(state: State, text: str, groups: Sequence[str] = ("g1", "g2"), **limits: Any) -> Answered:
+def answer(state: State, text: str, groups: Sequence[str] = ("g1", "g2"), **limits: Any) -> Any:
     with state.reading(groups, SHARDS):
         return state.do(sql_effect(text, **limits))
 
 
 def run(state: State, text: str, **limits: Any) -> list[Any]:
     answered = answer(state, text, **limits)
-    assert answered.failure is None, answered
+    assert not isinstance(answered, Failed), answered
     return result_of(answered)
 
 
@@ -56,11 +56,11 @@ def failure(state: State, text: str, **limits: Any) -> SqlRefused:
     return failure_in(answer(state, text, **limits))
 
 
-def failure_in(answer: Answered) -> SqlRefused:
-    code, _, message = str(answer.failure).partition(": ")
-    assert code in ("SQL_REFUSED", "SQL_FAILED"), answer
-    assert "\n" not in message
-    return SqlRefused(code, message)
+def failure_in(result: object) -> SqlRefused:
+    assert isinstance(result, Failed), result
+    assert result.code in ("SQL_REFUSED", "SQL_FAILED"), result
+    assert "\n" not in result.reason
+    return SqlRefused(result.code, result.reason)
 
 
 # ---- results ----
@@ -162,7 +162,7 @@ def test_a_type_that_arrow_lacks_becomes_text(state: State) -> None:
         f'SELECT {2**128 - 1}::UHUGEINT AS "a""", \'101\'::BIT AS b, [5::BIGNUM] AS c, '
         "'10:00:00+02'::TIME WITH TIME ZONE AS d, sum(1) AS e"
     )
-    (body,) = answer(state, text, codec="cbor", is_arrow=True).rows
+    (body,) = answer(state, text, codec="cbor", is_arrow=True)
     assert pa.ipc.open_stream(decode_body(body)[1]["arrow"]).read_all().to_pylist() == [
         {'a"': str(2**128 - 1), "b": "101", "c": "[5]", "d": "10:00:00+02", "e": 1}
     ]
@@ -199,7 +199,7 @@ def test_only_the_requested_groups_are_visible(state: State, groups: tuple[str, 
 def test_pages_fit_into_a_message_and_have_every_row_once(state: State, codec: str, is_arrow: bool) -> None:
     text = "SELECT range AS n, chr(1) || range AS escaped FROM range(20000)"
     limits: dict[str, Any] = {"page_bytes": 30_000, "rows_max": 20_000}
-    bodies = answer(state, text, codec=codec, is_arrow=is_arrow, **limits).rows
+    bodies = answer(state, text, codec=codec, is_arrow=is_arrow, **limits)
     assert len(bodies) > 5
     assert max(map(len, bodies)) <= 30_000
     pages = [decode_body(body)[1] for body in bodies]
@@ -237,7 +237,7 @@ def test_an_invalid_piece_fails_the_query(state: State, piece: Any) -> None:
     """It must not look like the end of the scan."""
     state.store.submit(sql_effect("SELECT max(seq) FROM kv"))
     state.store.submit(Feed(state.events.get(timeout=ANSWER_WITHIN_S).ticket, bytes(piece)))
-    assert failure_in(state.events.get(timeout=ANSWER_WITHIN_S)).code == "SQL_FAILED"
+    assert failure_in(state.events.get(timeout=ANSWER_WITHIN_S).result).code == "SQL_FAILED"
 
 
 # ---- refusals ----

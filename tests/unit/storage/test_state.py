@@ -9,7 +9,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.disk import Drop, HistoryOf, KeysIn, Lookup, Mark, Unread
+from bus_kv.core.disk import Answered, Drop, Flushed, HistoryOf, KeysIn, Lookup, Mark, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
@@ -93,7 +93,7 @@ def test_a_flush_without_operations_moves_the_mark(state: State, writer: Writer)
     state.do(writer.flush(puts(keys(1))))
     flush = writer.flush()
     flush.mark = Mark(epoch=4, last=2, time_ms=2000, keys=1, data_bytes=11)
-    assert state.ask(flush) == [flush.mark]
+    assert state.ask(flush) == Flushed(flush.mark)
     assert state.store.marks() == {"g1": flush.mark}
 
 
@@ -111,7 +111,7 @@ def test_dropping_a_group_keeps_the_others(tmp_path: Path) -> None:
     state, writers = State(tmp_path), {f"g{n}": RandomWriter(seed=n) for n in range(3)}
     for id, writer in writers.items():
         state.do(replace(writer.next_flush(), group=id))
-    state.do(Drop(1, "g2"))
+    state.do(Drop("g2"))
     del writers["g2"]
     writers["g3"] = RandomWriter(seed=3)
     state.do(replace(writers["g3"].next_flush(), group="g3"))
@@ -145,7 +145,7 @@ def test_a_lookup_finds_existing_keys(state: State, writer: Writer) -> None:
     rows = state.records(wanted)
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
     assert sorted(rows)[0] == (*keys(500), b"v", 3, 501, 5000)
-    rows = state.ask(Lookup(1, "g1", wanted, []))
+    rows = state.ask(Lookup("g1", wanted, []))
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
     assert sorted(rows)[0] == (*keys(500), Unread(1), 3, 501, 5000)
 
@@ -156,13 +156,13 @@ def test_a_lookup_does_not_wait_for_a_page(state: State, writer: Writer, monkeyp
     is_found = threading.Event()
     original = state_queries.Reader.read
 
-    def answer(self: state_queries.Reader, query: Any) -> list[Any]:
+    def answer(self: state_queries.Reader, query: Any) -> Answered:
         if isinstance(query, KeysIn):
             assert is_found.wait(ANSWER_WITHIN_S)
         return original(self, query)
 
     monkeypatch.setattr(state_queries.Reader, "read", answer)
-    state.store.submit(KeysIn(7, "g1", ALL_TOKENS, 10))
+    state.store.submit(KeysIn("g1", ALL_TOKENS, 10, ticket=7))
     assert len(state.records(keys(1))) == 1
     is_found.set()
     assert state.next_event().ticket == 7
@@ -172,7 +172,7 @@ def test_a_lookup_returns_value_lengths(state: State) -> None:
     writer = RandomWriter(seed=3)
     for _ in range(20):
         state.do(writer.next_flush())
-    rows = state.ask(Lookup(1, "g1", [*writer.on_disk.kv], []))
+    rows = state.ask(Lookup("g1", [*writer.on_disk.kv], []))
     assert {key: len(value) for key, value, *_ in rows} == {
         key: len(record[0]) for key, record in writer.on_disk.kv.items()
     }
@@ -180,15 +180,15 @@ def test_a_lookup_returns_value_lengths(state: State) -> None:
 
 def test_heads_and_whole_records_come_together(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2, 3), b"value")))
-    rows = state.ask(Lookup(1, "g1", keys(1, 3, 9), keys(2)))
+    rows = state.ask(Lookup("g1", keys(1, 3, 9), keys(2)))
     assert dict(row[:2] for row in rows) == dict(zip(keys(1, 2, 3), [Unread(5), b"value", Unread(5)], strict=True))
 
 
 def test_a_group_that_was_never_flushed_is_empty(state: State) -> None:
     assert state.heads(group="none") == []
-    assert state.ask(HistoryOf(1, "none", b"k", None, 10, MANY_BYTES)) == []
+    assert state.ask(HistoryOf("none", b"k", None, 10, MANY_BYTES)) == []
     assert state.requests("c", 0, 9, "none") == [-1]
-    assert state.ask(Lookup(1, "none", [b"k"], [b"a", b"b"])) == []
+    assert state.ask(Lookup("none", [b"k"], [b"a", b"b"])) == []
     assert "none" not in state.store.clients()
 
 
@@ -211,7 +211,7 @@ def test_a_walk_returns_the_heads_of_its_ranges_in_order(
 
 def test_a_new_walk_does_not_continue_an_abandoned_one(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2, 3))))
-    _, end, _, _ = state.ask(KeysIn(1, "g1", ALL_TOKENS, 1))
+    _, end, _, _ = state.ask(KeysIn("g1", ALL_TOKENS, 1))
     state.do(writer.flush(puts(keys(4))))
     assert [head[0] for head in state.heads(Ranges([end, ALL_TOKENS[1]]))] == keys(2, 3, 4)
 
@@ -246,22 +246,22 @@ def test_history_is_newest_first(state: State, writer: Writer) -> None:
         state.do(writer.flush(batch, time_ms=n))
     writer.epoch = 4
     state.do(writer.flush((Batch(bytes([b.DELETE]), [key]), bytes([b.DELETED])), time_ms=9))
-    rows, client = state.ask(HistoryOf(1, "g1", key, None, 3, MANY_BYTES)), b.shown_client("c")
+    rows, client = state.ask(HistoryOf("g1", key, None, 3, MANY_BYTES)), b.shown_client("c")
     assert rows == [
         (4, 11, "delete", None, 9, None, None),
         (3, 9, "put", b"4", 4, client, 8),
         (3, 7, "put", b"3", 3, client, 6),
     ]
-    older = state.ask(HistoryOf(1, "g1", key, (3, 7), 100, MANY_BYTES))
+    older = state.ask(HistoryOf("g1", key, (3, 7), 100, MANY_BYTES))
     assert [row[1] for row in older] == [5, 3, 1]
-    assert len(state.ask(HistoryOf(1, "g1", key, (3, 7), 100, 2))) == 2
+    assert len(state.ask(HistoryOf("g1", key, (3, 7), 100, 2))) == 2
 
 
 def test_history_is_per_group(state: State, writer: Writer) -> None:
     state.do(Writer("g0").flush(puts([b"other", b"key"])))
     state.do(writer.flush(puts([b"key"])))
     for group, seqs in (("g0", [2]), ("g1", [1])):
-        rows = state.ask(HistoryOf(1, group, b"key", None, 9, MANY_BYTES))
+        rows = state.ask(HistoryOf(group, b"key", None, 9, MANY_BYTES))
         assert [row[1] for row in rows] == seqs
 
 
@@ -275,7 +275,7 @@ def test_history_survives_a_change_of_the_hash_function(
     def write_and_read() -> list[int]:
         state = State(tmp_path)
         state.do(writer.flush(puts([key])))
-        rows = state.ask(HistoryOf(1, "g1", key, None, 10, MANY_BYTES))
+        rows = state.ask(HistoryOf("g1", key, None, 10, MANY_BYTES))
         state.store.close()
         return [row[1] for row in rows]
 
@@ -329,8 +329,8 @@ def test_the_instance_reaches_no_other_file(state: State, tmp_path: Path) -> Non
 def test_sql_is_answered_or_refused_with_a_code(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2))))
     assert state.sql("SELECT key_text FROM kv ORDER BY 1") == [["000001"], ["000002"]]
-    assert str(state.do(sql_effect("CHECKPOINT")).failure).startswith("SQL_REFUSED: ")
-    assert str(state.do(sql_effect("SELECT nothing FROM kv")).failure).startswith("SQL_FAILED: ")
+    assert state.failure(sql_effect("CHECKPOINT")).code == "SQL_REFUSED"
+    assert state.failure(sql_effect("SELECT nothing FROM kv")).code == "SQL_FAILED"
 
 
 @pytest.mark.slow
@@ -338,7 +338,7 @@ def test_a_query_is_refused_when_the_queue_is_full(state: State, writer: Writer)
     endless = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
     for _ in range(SQL_THREADS + SQL_QUERIES_MAX + 1):
         state.store.submit(sql_effect(endless))
-    refused = [state.next_event().failure for _ in range(state.events.qsize())]
+    refused = [state.next_event().result.reason for _ in range(state.events.qsize())]
     assert refused
     assert all("overloaded" in failure for failure in refused)
     # Neither flushes nor other queries wait for it.

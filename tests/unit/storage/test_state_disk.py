@@ -16,7 +16,7 @@ import duckdb
 import pytest
 
 import nodes.storage.state.store
-from bus_kv.core.disk import Lookup, Mark
+from bus_kv.core.disk import Failed, Lookup, Mark
 from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.state.file import Undo, explain, set_aside, undo_unfinished
 from tests.support.command import environment
@@ -310,7 +310,8 @@ def kill_while_it_flushes(data: Path, seed: int, flushes: int) -> int:
 LIMITED = """
 import logging, resource
 from pathlib import Path
-from bus_kv.core.machine import Answered, FlushStalled
+from bus_kv.core.disk import Answered
+from bus_kv.core.machine import FlushStalled
 from tests.support.state import State, Writer, puts
 import nodes.storage.state.store
 
@@ -578,7 +579,7 @@ def messages_of(directory: Path, keys: list[bytes]) -> list[str]:
         state = State(directory)
     except DiskError as error:
         return [str(error)]
-    answer = state.do(Lookup(1, "g1", [], keys))
-    assert answer.failure or len(answer.rows) == len(keys)
+    answer = state.do(Lookup("g1", [], keys))
+    assert isinstance(answer, Failed) or len(answer) == len(keys)
     state.store.close()
     return [str(error) for error in state.failures.queue]

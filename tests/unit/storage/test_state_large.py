@@ -54,7 +54,7 @@ def settle(state: State, writer: Writer) -> None:
 def versions(state: State, key: bytes) -> Iterator[tuple[Any, ...]]:
     """Yield (epoch, seq, value) from pages of a key's history."""
     before = None
-    while rows := state.ask(HistoryOf(1, "g1", key, before, 40, 50_000)):
+    while rows := state.ask(HistoryOf("g1", key, before, 40, 50_000)):
         yield from [(epoch, seq, value) for epoch, seq, _, value, *_ in rows]
         before = rows[-1][:2]
 
@@ -68,12 +68,12 @@ def assert_every_read_agrees(state: State, writer: Writer) -> None:
     assert sorted(state.view("kv", "key", "value")) == records
     assert sorted(state.view("kv", "value")) == sorted(record[1:] for record in records)
     assert sorted(state.view("oplog", "seq", "value")) == [[row[1], row[5]] for row in oplog]
-    (path,) = state.ask(SaveRecords(1, "g1", {}))
+    (path,) = state.ask(SaveRecords("g1", {}))
     assert sorted([row["key"], row["value"]] for row in pq.read_table(path).to_pylist()) == records
     for key in {row[4] for row in oplog[:8]}:
         assert [*versions(state, key)] == [(row[0], row[1], row[5]) for row in oplog[::-1] if row[4] == key]
     changes, after = list[Any](), (0, 0)
-    while rows := state.ask(ChangesRead(1, "g1", WHOLE, (b"", None), after, (mark.epoch, mark.last), 99, MB))[1:]:
+    while rows := state.ask(ChangesRead("g1", WHOLE, (b"", None), after, (mark.epoch, mark.last), 99, MB)).rows:
         changes, after = changes + [row[:4] for row in rows], rows[-1][:2]
     assert changes == [(row[0], row[1], row[4], row[5]) for row in oplog]
 
@@ -102,7 +102,7 @@ def test_a_large_value_is_deleted_with_its_last_row(tmp_path: Path) -> None:
             state.ask(writer.flush(puts(tokens(b"small")), time_ms=time_ms))
         assert state.fetch("SELECT sum(octet_length(piece)) FROM state.pieces") == [(8000,)]
         assert state.records(tokens(b"k"))[0][1] == b"b" * 8000
-        state.ask(Drop(1, "g1"))
+        state.ask(Drop("g1"))
         settle(state, Writer("g2"))
         assert state.fetch("SELECT count(*) FROM (SELECT 1 FROM state.large UNION ALL SELECT 1 FROM state.pieces)") == [
             (0,)

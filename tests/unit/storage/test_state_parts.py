@@ -58,7 +58,7 @@ class Node:
 
     def change(self, name: str, **change: Any) -> None:
         writer = self.group(name)
-        assert self.state.ask(writer.change(time_ms=self.now_ms, **change)) == [writer.on_disk.mark]
+        assert self.state.ask(writer.change(time_ms=self.now_ms, **change)) == disk.Flushed(writer.on_disk.mark)
 
     def give(self, name: str, ranges: Ranges) -> str:
         giver = self.owners[name]
@@ -74,7 +74,7 @@ class Node:
             [row for row in had.oplog if ranges.has(row[4])],
             [*had.requests],
         )
-        assert self.state.ask(replace(flush, gives=True)) == [left, part.on_disk.mark]
+        assert self.state.ask(replace(flush, gives=True)) == disk.Flushed(left, part.on_disk.mark)
         return handed.part
 
     def take(self, name: str, part: str) -> None:
@@ -85,7 +85,7 @@ class Node:
         own.requests = sorted({*own.requests, *given.requests})
         own.mark = replace(taker.flush(time_ms=self.now_ms).mark, handed=given.mark.handed)
         flush.mark = replace(flush.mark, handed=given.mark.handed)
-        assert self.state.ask(replace(flush, takes=True)) == [own.mark, clients_in(given)]
+        assert self.state.ask(replace(flush, takes=True)) == disk.Flushed(own.mark, clients=clients_in(given))
 
     def copy(self, name: str) -> None:
         """Send an owner to another node and back, by snapshots."""
@@ -94,14 +94,14 @@ class Node:
         transfer(self.other, self.state, mark, chunk_bytes=2200, name=name)
 
     def drop(self, name: str, keeps_name: bool = False) -> None:
-        self.state.ask(disk.Load(1, name, "", b"") if keeps_name else disk.Drop(1, name))
+        self.state.ask(disk.Load(name, "", b"") if keeps_name else disk.Drop(name))
         del self.owners[name]
 
     def retain(self, **settings: Any) -> None:
         """Restart the store with one pass of retention."""
         self.state.store.close()
         self.start(dedup_window_ms=WINDOW_MS, oplog_keep_s=KEEP_MS / 1000, **settings)
-        self.state.ask(disk.Drop(1, "nobody"))
+        self.state.ask(disk.Drop("nobody"))
         self.state.store.close()
         self.start()
         owned = [writer.on_disk for writer in self.owners.values()]
@@ -135,13 +135,13 @@ class Node:
         assert floor in (-1, *times_ms)
         assert all(number <= floor for number in times_ms.keys() - known)
         assert floor == -1 or times_ms[floor] < own.mark.time_ms - WINDOW_MS
-        assert self.state.ask(disk.ClientsOf(1, name)) == clients_in(own)
+        assert self.state.ask(disk.ClientsOf(name)) == clients_in(own)
 
     def _check_records(self, name: str, own: Contents) -> None:
         ask, records = self.state.ask, sorted((key, *record) for key, record in own.kv.items())
         assert self.state.records(KEYS, name) == records
         assert self.state.heads(group=name) == [(key, len(value), *rest) for key, value, *rest in records]
-        history = [row[:2] for row in ask(disk.HistoryOf(1, name, KEYS[9], None, 99, MUCH))]
+        history = [row[:2] for row in ask(disk.HistoryOf(name, KEYS[9], None, 99, MUCH))]
         assert history[::-1] == [row[:2] for row in own.oplog if row[4] == KEYS[9]]
 
 
@@ -236,7 +236,7 @@ def test_a_failed_but_durable_hand_over_gives_the_same_result(node: Node, monkey
     monkeypatch.setattr(node.state.store._file, "_publish", fail)
     node.take("g2", part)
     node.check()
-    assert "no part" in str(node.state.do(disk.SnapshotRead(1, part, (99, 99), None, MUCH)).failure)
+    assert "no part" in node.state.failure(disk.SnapshotRead(part, (99, 99), None, MUCH)).reason
 
 
 @pytest.mark.slow
@@ -297,12 +297,12 @@ def test_a_query_that_a_hand_over_overtakes_finds_no_foreign_rows(node: Node, mo
         return original(*arguments)
 
     monkeypatch.setattr(Reader, "_fetch", fetch)
-    node.state.store.submit(disk.Lookup(1, "g1", [*KEYS, *tokens(b"00-new")], []))
+    node.state.store.submit(disk.Lookup("g1", [*KEYS, *tokens(b"00-new")], []))
     assert has_begun.wait(ANSWER_WITHIN_S)
     node.take("g2", node.give("g1", LEFT))
     node.write("g2", node.batch(tokens(b"00-new")))
     may_continue.set()
-    assert len(node.state.next_event().rows) == 12
+    assert len(node.state.next_event().result) == 12
 
 
 def test_shards_that_arrive_by_snapshots_share_few_tables() -> None:

@@ -43,7 +43,7 @@ def lose(state: State, lost: Ranges) -> Writer:
     first = puts(tokens(*KEYS[:120]), client="c", numbers=range(120))
     state.do(writer.flush(first, expires_at=9000))
     reported = state.ask(writer.change(puts(tokens(*KEYS[120:])), lose=lost))
-    assert reported == [replace(writer.on_disk.mark, keys=100, data_bytes=400)]
+    assert reported.mark == replace(writer.on_disk.mark, keys=100, data_bytes=400)
     return writer
 
 
@@ -55,11 +55,11 @@ def test_dead_rows_are_invisible(state: State, lost: Ranges) -> None:
     for view in ("kv", "oplog"):
         assert sorted(PREFIX + key for (key,) in state.view(view, "key")) == left
         assert state.view(view, "key", conditions=[("key", "==", b"050")]) == []
-    (path,) = state.ask(SaveRecords(1, "g1", {}))
+    (path,) = state.ask(SaveRecords("g1", {}))
     assert tokens(*saved_in(path)) == left
     flush = writer.flush(puts(left[:1]))
     miscounted = replace(flush, mark=replace(flush.mark, keys=7, data_bytes=7), recount=True)
-    assert state.ask(miscounted) == [flush.mark]
+    assert state.ask(miscounted).mark == flush.mark
     assert len(state.fetch("FROM state.kv_1")) == 200, "the dead rows were there all the time"
 
 
@@ -135,7 +135,7 @@ def test_rows_are_listed_by_shard(state: State, step: int) -> None:
 
 def test_each_keyspace_is_saved_as_rows_that_can_be_loaded(state: State) -> None:
     two_keyspaces(state)
-    paths = state.ask(SaveRecords(1, "g1", {PREFIX: "default", prefix_of(9, "range"): "empty"}))
+    paths = state.ask(SaveRecords("g1", {PREFIX: "default", prefix_of(9, "range"): "empty"}))
     assert [Path(path).name for path in paths] == ["g1-default-3-400.parquet", "g1-2-3-400.parquet"]
     assert [*map(saved_in, paths)] == [dict.fromkeys(KEYS, b"v")] * 2
 

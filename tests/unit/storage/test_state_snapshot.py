@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -49,7 +49,8 @@ def test_a_snapshot_copies_the_whole_group(source: State, target: State) -> None
     assert target.contents("g2").kv == {}
     assert list(target.contents("g3").kv) == [b"first here"]
     assert len(target.contents("g3").oplog) == 1
-    assert sorted(target.ask(ClientsOf(1, "g1"))) == sorted(source.ask(ClientsOf(1, "g1")))
+    copied, clients = target.ask(ClientsOf("g1")), source.ask(ClientsOf("g1"))
+    assert sorted(copied) == sorted(clients)
 
 
 @pytest.mark.slow
@@ -59,7 +60,7 @@ def test_the_target_recomputes_key_hashes(source: State, target: State) -> None:
     with source.cursor() as db:
         db.execute("UPDATE state.oplog SET key_hash = 1")
     transfer(source, target, writer.on_disk.mark)
-    assert [row[1] for row in target.ask(HistoryOf(1, "g1", b"key", None, 9, 1000))] == [1]
+    assert [row[1] for row in target.ask(HistoryOf("g1", b"key", None, 9, 1000))] == [1]
 
 
 @pytest.mark.slow
@@ -83,12 +84,9 @@ def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> N
     source.do(Writer().flush(puts([b"k"])))
     with source.cursor() as db:
         db.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
-    assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
-    cursor: list[Any] | None = ["oplog", 0, 1, None]
-    table, chunk, cursor = source.ask(SnapshotRead(1, "g1", (3, 1), cursor, CHUNK_BYTES))
-    refusal = target.do(Load(2, "g1", table, chunk)).failure
-    assert refusal is not None
-    assert "another release" in refusal
+    target.ask(Load("g1", "", b"", ranges=WHOLE))
+    table, chunk, _ = source.ask(SnapshotRead("g1", (3, 1), ("oplog", 0, 1, None), CHUNK_BYTES))
+    assert "another release" in target.failure(Load("g1", table, chunk)).reason
 
 
 def test_a_snapshot_replaces_the_old_contents(source: State, target: State) -> None:
@@ -142,9 +140,9 @@ def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> N
     writer = RandomWriter(seed=4)
     source.do(writer.next_flush())
     half = State(tmp_path / "half")
-    half.do(Load(1, "g1", "", b"", ranges=WHOLE))
-    table, chunk, _ = source.ask(SnapshotRead(1, "g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES))
-    half.do(Load(2, "g1", table, chunk))
+    half.do(Load("g1", "", b"", ranges=WHOLE))
+    table, chunk, _ = source.ask(SnapshotRead("g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES))
+    half.do(Load("g1", table, chunk))
     assert half.contents("g1").kv
     half.store.close()
     again = State(tmp_path / "half")
@@ -159,12 +157,12 @@ def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(source: State,
     for _ in range(2):
         source.do(writer.next_flush())
     last = (3, writer.on_disk.mark.last)
-    _, chunk, _ = source.ask(SnapshotRead(1, "g1", last, None, CHUNK_BYTES))
-    assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
-    assert target.do(Load(2, "g1", "kv", chunk)).failure is None
+    _, chunk, _ = source.ask(SnapshotRead("g1", last, None, CHUNK_BYTES))
+    target.ask(Load("g1", "", b"", ranges=WHOLE))
+    target.ask(Load("g1", "kv", chunk))
     damaged = [("kv", b"no rows"), ("kv", chunk[:-20])]
     for table, bad in (("kv", chunk), *damaged, ("no table", chunk), ("oplog", chunk)):
-        assert target.do(Load(3, "g1", table, bad)).failure
+        assert target.failure(Load("g1", table, bad)).reason
     transfer(source, target, writer.on_disk.mark)
     assert target.contents("g1") == writer.on_disk
     assert target.failures.empty()

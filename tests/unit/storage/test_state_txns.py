@@ -122,7 +122,7 @@ def test_held_writes_get_the_request_id_of_their_transaction(state: State) -> No
     batch = numbered(1, settle, puts(tokens(b"x", b"y")))
     batch.client = "a node"
     state.do(Writer().flush((batch, bytes([b.MISSING, b.CREATED, b.CREATED]))))
-    [version] = state.ask(HistoryOf(1, "g1", PREFIX + b"y", None, 9, 1000))
+    [version] = state.ask(HistoryOf("g1", PREFIX + b"y", None, 9, 1000))
     assert version[-2:] == (SHOP, 7)
     assert state.view("oplog", "txn_id") == [[f"{SHOP}:7"]] * 2
     assert reported(state) == [], "its home tells it"
