@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, ReplicaReport, Run
     from bus_kv.protocol.ranges import HandOver, Ranges
-    from bus_kv.protocol.shard_map import Group, Member, Settings, Shard
+    from bus_kv.protocol.settings import Settings
+    from bus_kv.protocol.shard_map import Group, Member, Shard
 
     Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
     """Applies a requested change. Returns the same map if the change is in effect or has to wait."""

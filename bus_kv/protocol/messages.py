@@ -32,15 +32,8 @@ from bus_kv.protocol.codec import (
 )
 from bus_kv.protocol.format import FORMATS, Formats
 from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
-from bus_kv.protocol.shard_map import (
-    DeletedRange,
-    Group,
-    Keyspace,
-    Node,
-    Settings,
-    group_from_document,
-    shard_from_public,
-)
+from bus_kv.protocol.settings import Settings  # noqa: TC001 - msgspec reads the annotation
+from bus_kv.protocol.shard_map import DeletedRange, Group, Keyspace, Node, group_from_document, shard_from_public
 from bus_kv.protocol.sql import SQL_REQUESTS
 from bus_kv.protocol.watch import Read, Segment, Wait  # noqa: TC001 (msgspec resolves them)
 

@@ -26,6 +26,7 @@ from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, 
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
 from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
+from bus_kv.protocol.settings import Settings
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -37,7 +38,6 @@ Policy = Annotated[str, Meta(pattern=r"^(range|hash)\Z")]
 KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
 Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
 
-GROUPS_MAX = 64
 STAGING_FORMAT = 2
 """The first format with staged keyspaces."""
 STAGED_PREFIX = "_staged-"
@@ -270,25 +270,6 @@ class Keyspace:
 
     def public(self) -> PublicKeyspace:
         return PublicKeyspace(self.policy, self.replication_factor, self.consistency, self.min_copies)
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """Cluster-wide settings that `bus-kv config set` changes at run time. Some are documented in `Knobs`."""
-
-    heartbeat_interval_s: Annotated[float, Meta(gt=0, le=10**6)]
-    heartbeat_misses_max: Annotated[int, Meta(gt=0, le=10**6)]
-    heartbeat_good_min: Annotated[int, Meta(gt=0, le=10**6)]
-    auto_failover: bool = True
-    """Whether a failed primary is replaced without an operator's command."""
-    auto_balance: bool = True
-    split_mb: Annotated[int, Meta(ge=0, le=10**9)] = 256
-    """Size of keys and values above which a shard is split in the middle; 0 disables this."""
-    split_load: Annotated[int, Meta(ge=0, le=10**9)] = 5000
-    """Sustained operations per second above which a shard is split; 0 disables this."""
-    groups: Annotated[int, Meta(ge=0, le=GROUPS_MAX)] = 0
-    read_lease: bool = True
-    """Whether primaries answer reads at QUORUM under a lease, from format 2 on (nodes/replication/lease.py)."""
 
 
 def _grouped(pairs: Iterable[tuple[T, Shard]]) -> dict[T, list[Shard]]:

@@ -13,6 +13,8 @@ from hashlib import blake2b
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
+from msgspec import UNSET
+
 from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
@@ -28,6 +30,7 @@ from coordinator.shards.ranges import AT_REST, confirmation_of, without_records
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.protocol.admin import RecoverRequest
     from bus_kv.protocol.ranges import HandOver
     from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.context import Context
@@ -367,13 +370,13 @@ class Recovery:
         ]
         return max(reported, key=lambda end: (end["last"], end["time_ms"]), default=None)
 
-    def accept(self, map: ShardMap, plan: Any, lost: Any) -> None:
+    def accept(self, map: ShardMap, request: RecoverRequest) -> None:
         """Accept a plan that an operator has confirmed. Raises PreconditionFailed if it is stale or unusable."""
         now = self.plan(map)
-        if not plan or now["plan"] != plan:
+        if now["plan"] != request.plan:
             raise PreconditionFailed("the plan has changed or is no longer needed: see bus-kv recover")
         names = ",".join(now["lost"])
-        if type(lost) is not list or sorted([str(node) for node in lost]) != now["lost"]:
+        if request.lost is UNSET or sorted(request.lost) != now["lost"]:
             raise PreconditionFailed(f"the plan declares the disks of other nodes lost: {names}")
         for node in now["lost"]:
             left_s = DOWN_S - self._view.downtime_ns(node) // SECOND_NS

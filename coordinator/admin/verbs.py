@@ -10,7 +10,9 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+
+from msgspec import UNSET
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
@@ -25,10 +27,14 @@ from bus_kv.errors import (
     UnknownVerb,
 )
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol import admin
+from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
 from bus_kv.protocol.public_map import ServedGroup
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import (
+    STAGED_PREFIX,
     GroupState,
     Keyspace,
     NodeState,
@@ -38,24 +44,16 @@ from bus_kv.protocol.shard_map import (
     settings_of,
     to_document,
 )
-from bus_kv.subjects import is_id
 from coordinator import lease
 from coordinator.admin.cut import Cuts
 from coordinator.admin.fields import (
-    CLUSTER_SETTINGS,
-    KEYSPACE_SETTINGS,
     bounds_between,
-    cluster_settings,
-    flag_field,
-    group_id_field,
-    key_field,
     keyspace_settings,
     named_group,
     named_keyspace,
     named_member,
     named_node,
     named_shard,
-    policy_of,
     range_of,
 )
 from coordinator.admin.recovery import Recovery
@@ -69,7 +67,6 @@ from coordinator.shards.layout import (
     NewKeyspace,
     NewShard,
     is_inside,
-    new_keyspace_name,
     same_shard,
     why_needed,
     with_keyspace,
@@ -77,7 +74,7 @@ from coordinator.shards.layout import (
     with_split,
     without_node,
 )
-from coordinator.shards.staging import reveal_fields, revealed_as, staging_of, with_reveal, with_staged
+from coordinator.shards.staging import revealed_as, staging_of, with_reveal, with_staged
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,33 +94,6 @@ ROLES_BYTES = 65
 its entry in `was`, so a deletion never fails for lack of room."""
 STORE_VERBS = ("check", "recover", "restore")
 """Verbs that need a fresh read of the store, and that work without a map."""
-_NEW_KEYSPACE = {"keyspace", *KEYSPACE_SETTINGS, "split_at", "policy", "shards", "group"}
-_FIELDS = {
-    "failover": {"shard"},
-    "transfer": {"shard", "to"},
-    "config": {"keyspace", *KEYSPACE_SETTINGS, *CLUSTER_SETTINGS},
-    "create_keyspace": _NEW_KEYSPACE,
-    "stage_keyspace": {*_NEW_KEYSPACE, "name", "above_epoch"},
-    "reveal_keyspaces": {"keyspaces", "replace"},
-    "move": {"shard", "from", "to", "group"},
-    "drain": {"node"},
-    "undrain": {"node"},
-    "rebalance": {"dry_run"},
-    "remove_node": {"node"},
-    "delete_keyspace": {"keyspace", "force"},
-    "create_shard": {"shard", "keyspace", "start", "end", "group"},
-    "delete_shard": {"shard", "force"},
-    "split": {"shard", "at", "by_load"},
-    "merge": {"left", "right"},
-    "cancel": {"shard"},
-    "recover": {"plan", "lost"},
-    "restore": set(),
-    "check": set(),
-    "failovers": {"shard"},
-    "operations": {"id"},
-    "cut": set(),
-    "upgrade": {"finish"},
-}
 
 
 @dataclass(slots=True)
@@ -161,43 +131,14 @@ class Admin:
     def _begin(self, verb: str, body: bytes, map: ShardMap | None) -> Check:
         if len(self._pending) >= PENDING_MAX:
             raise Overloaded("too many administration requests are in progress: retry in a moment")
-        if verb not in _FIELDS:
-            raise UnknownVerb(f"unknown administration verb {verb!r}; the verbs are {', '.join(_FIELDS)}")
-        fields = decode_body(body)[1]
-        unknown = sorted(fields.keys() - _FIELDS[verb])
-        if unknown:
-            known = ", ".join(sorted(_FIELDS[verb])) or "none"
-            raise MalformedRequest(f"{verb} has no field {unknown[0]!r}; its fields are: {known}")
+        if verb not in _VERBS:
+            raise UnknownVerb(f"unknown administration verb {verb!r}; the verbs are {', '.join(_VERBS)}")
+        shape, begin = _VERBS[verb]
+        request = admin.admin_request(verb, shape, decode_body(body)[1])
         if map is None or not (map.keyspaces or verb in STORE_VERBS):
             raise ShardUnavailable("there is no shard map yet; retry in a moment")
-        begin = {
-            "failover": self._failover,
-            "transfer": self._transfer,
-            "config": self._config,
-            "move": self._move,
-            "drain": self._drain,
-            "undrain": self._undrain,
-            "rebalance": self._rebalance,
-            "remove_node": self._remove_node,
-            "create_keyspace": self._create_keyspace,
-            "stage_keyspace": self._stage_keyspace,
-            "reveal_keyspaces": self._reveal_keyspaces,
-            "delete_keyspace": self._delete_keyspace,
-            "create_shard": self._create_shard,
-            "delete_shard": self._delete_shard,
-            "split": self._split,
-            "merge": self._merge,
-            "cancel": self._cancel,
-            "recover": self._recover,
-            "restore": self._restore,
-            "check": self._check,
-            "failovers": self._list_failovers,
-            "operations": self._list_operations,
-            "cut": lambda _fields, _map: self._cuts.request(),
-            "upgrade": self._upgrade,
-        }
-        check = begin[verb](fields, map)
-        self._view.work.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
+        check = begin(self, request, map)
+        self._view.work.delays.block("move", pinned_shards(request, map), self._knobs.tidy_after_s)
         return check
 
     def check(self, map: ShardMap | None, now_ns: int) -> None:
@@ -251,8 +192,8 @@ class Admin:
 
     # ---- one method per verb ----
 
-    def _failover(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        group = named_group(fields, map)
+    def _failover(self, request: admin.AboutGroup, map: ShardMap) -> Check:
+        group = named_group(request.shard, map)
         if len(group.members) < 2:
             remedy = "start or add a node"
             if group.factor < 2 and (shards := map.shards_of(group.id)):
@@ -263,32 +204,32 @@ class Admin:
         self._view.requests.failovers.add(group.id)
         self._cleanups.append(partial(self._view.requests.failovers.discard, group.id))
         return partial(
-            _served, fields["shard"], group.id, lambda new: new.epoch > group.epoch and new.primary != group.primary
+            _served, request.shard, group.id, lambda new: new.epoch > group.epoch and new.primary != group.primary
         )
 
-    def _transfer(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        group = named_group(fields, map)
-        to = named_member(fields, "to", group)
+    def _transfer(self, request: admin.TransferRequest, map: ShardMap) -> Check:
+        group = named_group(request.shard, map)
+        to = named_member("to", request.to, group)
         self._want(self._view.requests.transfers, group.id, to)
-        return partial(_served, fields["shard"], group.id, lambda new: new.primary == to)
+        return partial(_served, request.shard, group.id, lambda new: new.primary == to)
 
-    def _move_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        id, target = named_shard(fields, map).id, group_id_field(fields)
-        if target is None or fields.keys() & {"from", "to"}:
-            raise MalformedRequest("move takes a group for a shard, or from and to for a replica")
+    def _move_shard(self, id: str, target: str, map: ShardMap) -> Check:
+        named_shard(id, map)
 
         def check(map: ShardMap) -> dict[str, Any] | None:
-            shard = named_shard(fields, map)
+            shard = named_shard(id, map)
             done = {"id": id, "group": shard.group, "to": target}
             return done if destination(shard) == target else None
 
         return self._change("move", id, partial(with_target, id, target), check)
 
-    def _move(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        if "group" in fields:
-            return self._move_shard(fields, map)
-        group = named_group(fields, map)
-        move = named_member(fields, "from", group), fields.get("to")
+    def _move(self, request: admin.MoveRequest, map: ShardMap) -> Check:
+        if request.group is not None:
+            if (request.source, request.to) != (None, None):
+                raise MalformedRequest("move takes a group for a shard, or from and to for a replica")
+            return self._move_shard(request.shard, request.group, map)
+        group = named_group(request.shard, map)
+        move = named_member("from", request.source, group), request.to
         target = map.nodes.get(str(move[1]))
         if target is None or target.state is not NodeState.UP or group.member(target.id):
             raise NodeUnknown(
@@ -301,17 +242,17 @@ class Admin:
             now = map.groups.get(group.id)
             if now is None or (now.move != move and now.member(target.id) is None):
                 return None
-            return {**unshaped(public_group(now)), "id": fields["shard"], "group": group.id}
+            return {**unshaped(public_group(now)), "id": request.shard, "group": group.id}
 
         return check
 
-    def _split(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        shard, at = named_shard(fields, map), key_field(fields, "at") if "at" in fields else None
-        by_load = flag_field(fields, "by_load")
+    def _split(self, request: admin.SplitRequest, map: ShardMap) -> Check:
+        shard, at = named_shard(request.shard, map), request.at
         is_hash = map.keyspaces[shard.keyspace].policy == "hash"
-        if at is None:
+        if at is UNSET:
             advice = "retry later" if is_hash else "name the first key of the new shard (at)"
-            return self._halve(shard, by_load, advice, map)
+            return self._halve(shard, request.by_load, advice, map)
+        check_keys([at])
         if is_hash:
             raise MalformedRequest(f"shard {shard.id} has policy hash: omit at to split it in half")
         check, owner = partial(_split_at, shard, at), map.shard_at(shard.keyspace, at)
@@ -343,22 +284,22 @@ class Admin:
             lambda new: _split_at(shard, middle(), new) if replies else None,
         )
 
-    def _merge(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        left, gone = named_shard(fields, map, "left").id, fields.get("right")
-        if type(gone) is str and gone not in map.shards and map.merged.get(gone) == left:
-            return partial(_merged, left, gone)  # already merged
-        right = named_shard(fields, map, "right").id
+    def _merge(self, request: admin.MergeRequest, map: ShardMap) -> Check:
+        left, right = named_shard(request.left, map).id, request.right
+        if right not in map.shards and map.merged.get(right) == left:
+            return partial(_merged, left, right)  # already merged
+        named_shard(right, map)
         return self._change("merge", right, Merge(left, right).change, partial(_merged, left, right))
 
-    def _cancel(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        group, id = named_group(fields, map).id, fields["shard"]
+    def _cancel(self, request: admin.CancelRequest, map: ShardMap) -> Check:
+        group, id = named_group(request.shard, map).id, request.shard
         done = {"id": id, "shard": id, "group": group}
         return self._change(
             "cancel", group, _plain(without_targets, id), lambda new: done if without_targets(id, new) is new else None
         )
 
-    def _drain(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        node = named_node(fields, map)
+    def _drain(self, request: admin.AboutNode, map: ShardMap) -> Check:
+        node = named_node(request.node, map).id
         others = [n for n in map.nodes.values() if n.state is NodeState.UP and n.id != node]
         needed, widest = max([(k.replication_factor, name) for name, k in map.keyspaces.items()])
         if len(others) < needed:
@@ -368,23 +309,21 @@ class Admin:
             )
         return self._want_drained(node, True)
 
-    def _undrain(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        return self._want_drained(named_node(fields, map), False)
+    def _undrain(self, request: admin.AboutNode, map: ShardMap) -> Check:
+        return self._want_drained(named_node(request.node, map).id, False)
 
     def _want_drained(self, node: str, is_wanted: bool) -> Check:
         self._want(self._view.requests.drains, node, is_wanted)
 
         def check(map: ShardMap) -> dict[str, Any] | None:
-            named_node({"node": node}, map)  # raises if the node was removed
-            is_done = map.nodes[node].state in (NodeState.DRAINING, NodeState.DRAINED)
-            if is_done is not is_wanted:
-                return None
-            return {"node": node, "state": str(map.nodes[node].state)}
+            state = named_node(node, map).state  # raises if the node was removed
+            is_draining = state in (NodeState.DRAINING, NodeState.DRAINED)
+            return {"node": node, "state": str(state)} if is_draining is is_wanted else None
 
         return check
 
-    def _rebalance(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        is_dry = flag_field(fields, "dry_run")
+    def _rebalance(self, request: admin.RebalanceRequest, map: ShardMap) -> Check:
+        is_dry = request.dry_run
         # A waiting client repeats this request often and does not need the whole plan each time.
         is_repeated = self._view.requests.rebalance and not is_dry
         plan = rebalance_plan(map, self._view, 1) if is_repeated else rebalance_plan(map, self._view)
@@ -392,8 +331,8 @@ class Admin:
             self._view.requests.rebalance, self._view.work.balanced_version = bool(plan["steps"]), None
         return lambda _: plan
 
-    def _remove_node(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        node = named_node(fields, map)
+    def _remove_node(self, request: admin.AboutNode, map: ShardMap) -> Check:
+        node = named_node(request.node, map).id
         reason = why_needed(node, map)
         if reason:
             raise PreconditionFailed(reason)
@@ -401,13 +340,11 @@ class Admin:
             "remove_node", node, _plain(without_node, node), lambda new: None if node in new.nodes else {"node": node}
         )
 
-    def _create_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        id, keyspace = fields.get("shard"), named_keyspace(fields, map)
-        if type(id) is not str or not is_id(id):
-            raise MalformedRequest("shard must be 1 to 64 letters, digits, '-' and '_'")
+    def _create_shard(self, request: admin.CreateShardRequest, map: ShardMap) -> Check:
+        id = request.shard
         if id[0] == "g" and id[1:].isdecimal():  # commands take the id of a shard or of a group
             raise MalformedRequest(f"{id} is the name of a group: choose another id for the shard")
-        new = NewShard(id, keyspace, *range_of(id, fields, keyspace, map), group_id_field(fields))
+        new = NewShard(id, request.keyspace, *range_of(request, map), request.group)
         if new.end is not None and new.end <= new.start:
             raise MalformedRequest("the shard would have no keys: end must be greater than start")
         with_shard(new, map, self._view, str)  # raises if another shard has this id
@@ -422,8 +359,8 @@ class Admin:
         created = _created(f"shard {id}", exists, check)
         return self._change("create_shard", id, partial(with_shard, new), created)
 
-    def _delete_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        group, id, is_forced = (named_group(fields, map), fields["shard"], flag_field(fields, "force"))
+    def _delete_shard(self, request: admin.DeleteShardRequest, map: ShardMap) -> Check:
+        group, id, is_forced = named_group(request.shard, map), request.shard, request.force
         if id in map.shards:
             find = partial(same_shard, map.shards[id])
             deletion = Deletion(f"shard {id}", find, is_forced, map, self._view)
@@ -437,12 +374,12 @@ class Admin:
             deletion = Deletion(f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id)
         return self._delete("delete_shard", id, deletion, {"shard": id})
 
-    def _delete_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        name = named_keyspace(fields, map)
+    def _delete_keyspace(self, request: admin.DeleteKeyspaceRequest, map: ShardMap) -> Check:
+        name = request.keyspace
+        named_keyspace(name, map)
         if name == "default":
             raise PreconditionFailed("keyspace default cannot be deleted; delete its shards instead")
-        what, is_forced = f"keyspace {name}", flag_field(fields, "force")
-        deletion = Deletion(what, lambda now: now.ordered(name), is_forced, map, self._view, name)
+        deletion = Deletion(f"keyspace {name}", lambda now: now.ordered(name), request.force, map, self._view, name)
         done = {"keyspace": name, "shards": [shard.id for shard in map.ordered(name)]}
         return self._delete("delete_keyspace", name, deletion, done)
 
@@ -454,41 +391,46 @@ class Admin:
             lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
         )
 
-    def _config(self, fields: dict[str, Any], map: ShardMap) -> Check:
+    def _config(self, request: admin.ConfigRequest, map: ShardMap) -> Check:
+        name = request.keyspace
+        given = {setting: value for setting in CLUSTER_SETTINGS if (value := getattr(request, setting)) is not UNSET}
+
         def change(old: ShardMap) -> ShardMap:
-            name = named_keyspace(fields, old)
-            cluster = cluster_settings(fields, settings_of(old, self._knobs))
-            wanted = keyspace_settings(fields, old.keyspaces[name], len(old.nodes))
+            cluster = replace(settings_of(old, self._knobs), **given)
+            wanted = keyspace_settings(request, named_keyspace(name, old), len(old.nodes))
             if (cluster, wanted) == (settings_of(old, self._knobs), old.keyspaces[name]):
                 return old
             return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
 
         def check(new: ShardMap) -> dict[str, Any] | None:
-            name, cluster = named_keyspace(fields, new), asdict(settings_of(new, self._knobs))
-            is_done = change(new) is new
-            if is_done and "groups" in fields:
+            is_done, cluster = change(new) is new, asdict(settings_of(new, self._knobs))
+            if is_done and "groups" in given:
                 expedite_spare_groups(new, self._view)
             return {"keyspace": name, **unshaped(new.keyspaces[name].public()), **cluster} if is_done else None
 
         change(map)  # raises for invalid values
-        return self._change("config", named_keyspace(fields, map), _plain(change), check)
+        return self._change("config", name, _plain(change), check)
 
-    def _create_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        return self._add_keyspace(new_keyspace_name(fields), None, fields, map)
+    def _create_keyspace(self, request: admin.CreateKeyspaceRequest, map: ShardMap) -> Check:
+        return self._add_keyspace(request.keyspace, None, request, map)
 
-    def _stage_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        return self._add_keyspace(*staging_of(fields, map, self._view.now_ms), fields, map)
+    def _stage_keyspace(self, request: admin.StageKeyspaceRequest, map: ShardMap) -> Check:
+        return self._add_keyspace(request.name, staging_of(request, map, self._view.now_ms), request, map)
 
-    def _add_keyspace(self, name: str, staging: Staging | None, fields: dict[str, Any], map: ShardMap) -> Check:
-        policy = policy_of(fields)
-        bounds = bounds_between(fields, policy)
+    def _add_keyspace(
+        self, name: str, staging: Staging | None, request: admin.CreateKeyspaceRequest, map: ShardMap
+    ) -> Check:
+        if request.keyspace.startswith(STAGED_PREFIX):
+            raise MalformedRequest(
+                f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name"
+            )
+        bounds = bounds_between(request)
         default, nodes = map.keyspaces["default"], len(map.nodes)
         factor = default.replication_factor
         # A lowered floor is inherited only where the keyspace could not serve without it.
         copies = default.min_copies if nodes < majority(factor) else None
-        inherited = Keyspace(policy, factor, staging=staging, min_copies=copies)
-        settings = keyspace_settings(fields, inherited, nodes)
-        new = NewKeyspace(settings, bounds, group_id_field(fields))
+        inherited = Keyspace(request.policy, factor, staging=staging, min_copies=copies)
+        new = NewKeyspace(keyspace_settings(request, inherited, nodes), bounds, request.group)
 
         def check(map: ShardMap) -> dict[str, Any] | None:
             keyspace, shards = map.keyspaces[name], map.ordered(name)
@@ -508,15 +450,15 @@ class Admin:
         change = partial(with_staged if staging else with_keyspace, name, new)
         return self._change("create_keyspace", name, change, created)
 
-    def _reveal_keyspaces(self, fields: dict[str, Any], map: ShardMap) -> Check:
+    def _reveal_keyspaces(self, request: admin.RevealRequest, map: ShardMap) -> Check:
         del map
-        names, replaces = reveal_fields(fields)
+        names = [*dict.fromkeys(request.keyspaces)]
 
         def check(map: ShardMap) -> dict[str, Any] | None:
             revealed = [revealed_as(name, map) for name in names]
             return {"keyspaces": revealed} if all(revealed) else None
 
-        return self._change("reveal_keyspaces", "", partial(with_reveal, names, replaces), check)
+        return self._change("reveal_keyspaces", "", partial(with_reveal, names, request.replace), check)
 
     def _check_room(self, map: ShardMap) -> None:
         """Refuse a map that may not fit into one message. A tenth stays free, because takeovers enlarge records."""
@@ -532,17 +474,17 @@ class Admin:
                 f"shards, {wait}or raise max_payload of nats-server"
             )
 
-    def _list_failovers(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        group = named_group(fields, map).id if "shard" in fields else None
+    def _list_failovers(self, request: admin.FailoversRequest, map: ShardMap) -> Check:
+        group = None if request.shard is UNSET else named_group(request.shard, map).id
         return lambda _: {"failovers": self._operations.timelines(group)}
 
-    def _list_operations(self, fields: dict[str, Any], map: ShardMap) -> Check:
+    def _list_operations(self, request: admin.OperationsRequest, map: ShardMap) -> Check:
         del map
-        found = self._operations.find(fields.get("id"))
+        found = self._operations.find(request.id)
         records = [{name: o[name] for name in o if name != "timeline"} for o in found]
         return lambda _: {"operations": records}
 
-    def _recover(self, fields: dict[str, Any], map: ShardMap) -> Check:
+    def _recover(self, request: admin.RecoverRequest, map: ShardMap) -> Check:
         if self._view.is_behind(map):
             raise PreconditionFailed(
                 "nodes remember a newer shard map: restore that first (bus-kv doctor --restore-map)"
@@ -553,17 +495,17 @@ class Admin:
             nonlocal is_accepted
             if not recovery.has_all_replies:
                 return None
-            if not fields:
+            if request.plan is UNSET and request.lost is UNSET:
                 return recovery.plan(map)
             if not is_accepted:
-                recovery.accept(map, fields.get("plan"), fields.get("lost"))
+                recovery.accept(map, request)
                 is_accepted = True
             return recovery.result(map)
 
         return self._change("recover", "", recovery.change, check)
 
-    def _restore(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        del fields
+    def _restore(self, request: admin.AdminRequest, map: ShardMap) -> Check:
+        del request
         if not self._view.is_behind(map):
             raise MalformedRequest("there is nothing to restore: no node has seen a newer map")
         if self._view.has_several_clusters:
@@ -574,11 +516,18 @@ class Admin:
                 f"all coordinators ({ids})"
             )
         self._view.requests.restore = True
-        self._cleanups.append(partial(setattr, self._view, "restoring", False))
+
+        def withdraw() -> None:
+            self._view.requests.restore = False
+
+        self._cleanups.append(withdraw)
         return lambda new: {"map_version": new.map_version} if not self._view.is_behind(new) else None
 
-    def _upgrade(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        if not flag_field(fields, "finish"):
+    def _cut(self, _request: admin.AdminRequest, _map: ShardMap) -> Check:
+        return self._cuts.request()
+
+    def _upgrade(self, request: admin.UpgradeRequest, map: ShardMap) -> Check:
+        if not request.finish:
             return partial(upgrade_status, view=self._view)
 
         def check(new: ShardMap) -> dict[str, Any] | None:
@@ -588,8 +537,8 @@ class Admin:
 
         return self._change("upgrade", "", _plain(with_newest_format, self._view), check)
 
-    def _check(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        del fields, map
+    def _check(self, request: admin.AdminRequest, map: ShardMap) -> Check:
+        del request, map
         return lambda map: {
             "map_version": map.map_version,
             "is_behind": self._view.is_behind(map),
@@ -597,6 +546,44 @@ class Admin:
             # The lease is written all the time, so its failure is never outdated.
             "store_failure": self._view.store_failures.get(lease.KEY),
         }
+
+
+R = TypeVar("R", bound=admin.AdminRequest)
+
+
+def _verb(
+    shape: type[R], begin: Callable[[Admin, R, ShardMap], Check]
+) -> tuple[type[admin.AdminRequest], Callable[..., Check]]:
+    """Have mypy check that a method takes the request of its verb."""
+    return shape, begin
+
+
+_VERBS = {
+    "failover": _verb(admin.AboutGroup, Admin._failover),
+    "transfer": _verb(admin.TransferRequest, Admin._transfer),
+    "config": _verb(admin.ConfigRequest, Admin._config),
+    "create_keyspace": _verb(admin.CreateKeyspaceRequest, Admin._create_keyspace),
+    "stage_keyspace": _verb(admin.StageKeyspaceRequest, Admin._stage_keyspace),
+    "reveal_keyspaces": _verb(admin.RevealRequest, Admin._reveal_keyspaces),
+    "move": _verb(admin.MoveRequest, Admin._move),
+    "drain": _verb(admin.AboutNode, Admin._drain),
+    "undrain": _verb(admin.AboutNode, Admin._undrain),
+    "rebalance": _verb(admin.RebalanceRequest, Admin._rebalance),
+    "remove_node": _verb(admin.AboutNode, Admin._remove_node),
+    "delete_keyspace": _verb(admin.DeleteKeyspaceRequest, Admin._delete_keyspace),
+    "create_shard": _verb(admin.CreateShardRequest, Admin._create_shard),
+    "delete_shard": _verb(admin.DeleteShardRequest, Admin._delete_shard),
+    "split": _verb(admin.SplitRequest, Admin._split),
+    "merge": _verb(admin.MergeRequest, Admin._merge),
+    "cancel": _verb(admin.CancelRequest, Admin._cancel),
+    "recover": _verb(admin.RecoverRequest, Admin._recover),
+    "restore": _verb(admin.AdminRequest, Admin._restore),
+    "check": _verb(admin.AdminRequest, Admin._check),
+    "failovers": _verb(admin.FailoversRequest, Admin._list_failovers),
+    "operations": _verb(admin.OperationsRequest, Admin._list_operations),
+    "cut": _verb(admin.AdminRequest, Admin._cut),
+    "upgrade": _verb(admin.UpgradeRequest, Admin._upgrade),
+}
 
 
 def _plain(change: Callable[..., ShardMap], *arguments: Any) -> Change:

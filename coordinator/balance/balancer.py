@@ -61,7 +61,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Group, Settings, ShardMap
+    from bus_kv.protocol.settings import Settings
+    from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.balance.nodes import Step
     from coordinator.view import ClusterView
 

@@ -9,8 +9,16 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from math import ceil, gcd
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from bus_kv.protocol.admin import (
+    AdminRequest,
+    CancelRequest,
+    CreateKeyspaceRequest,
+    CreateShardRequest,
+    MergeRequest,
+    MoveRequest,
+)
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
 from coordinator.balance.nodes import GAIN_MIN, UNEVEN, Count, MoveShards, Split, is_uneven
 from coordinator.groups.roles import busy_groups, by_factor, can_take, nodes_of, unused_ids
@@ -341,15 +349,18 @@ def rates_of(group: str, map: ShardMap, view: ClusterView) -> dict[str, float] |
     return rates
 
 
-def pinned_shards(verb: str, fields: Mapping[str, Any], map: ShardMap) -> list[str]:
+def pinned_shards(request: AdminRequest, map: ShardMap) -> list[str]:
     """Return the shards that an admin request places in a group. "name/" stands for a whole keyspace."""
-    if fields.get("group"):
-        return [fields.get("shard") or f"{fields['keyspace']}/"]
-    if verb == "cancel":
-        bound = [shard for shards in map.routes.values() for shard in shards]
-        return [s.id for s in bound if fields["shard"] in (s.id, s.group)]
-    both = [fields["left"], fields["right"]] if verb == "merge" else []
-    return both if len({map.shards[id].group for id in both if id in map.shards}) > 1 else []
+    match request:
+        case MoveRequest() | CreateShardRequest() if request.group:
+            return [request.shard]
+        case CreateKeyspaceRequest() if request.group:
+            return [f"{request.keyspace}/"]
+        case CancelRequest():
+            return [s.id for shards in map.routes.values() for s in shards if request.shard in (s.id, s.group)]
+        case MergeRequest(left, right) if len({map.shards[id].group for id in (left, right) if id in map.shards}) > 1:
+            return [left, right]
+    return []
 
 
 def may_move(shard: Shard, view: ClusterView) -> bool:

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.messages import Heartbeat, Run
-    from bus_kv.protocol.shard_map import Settings, ShardMap
+    from bus_kv.protocol.settings import Settings
+    from bus_kv.protocol.shard_map import ShardMap
     from coordinator.context import Context
 
 PROBE_TIMEOUT_NS = 150 * MILLISECOND_NS

@@ -16,7 +16,8 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import PreconditionFailed, ShardUnavailable, ShardUnknown
 from bus_kv.protocol.messages import checked_hand_over
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver
-from bus_kv.protocol.shard_map import GROUPS_MAX, GroupState, Member, NodeState, ShardState
+from bus_kv.protocol.settings import GROUPS_MAX
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState, ShardState
 from coordinator.groups.roles import (
     MOVES_MAX,
     Roles,

@@ -13,19 +13,10 @@ from itertools import count, islice, pairwise
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
+from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
-from bus_kv.protocol.shard_map import (
-    GROUPS_MAX,
-    STAGED_PREFIX,
-    Keyspace,
-    Member,
-    NodeState,
-    Shard,
-    ShardState,
-    settings_of,
-)
-from bus_kv.subjects import is_id
+from bus_kv.protocol.settings import GROUPS_MAX
+from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, Shard, ShardState, settings_of
 from coordinator.groups.roles import Roles, fittest, is_stopped, preference, replica_counts, unused_ids, with_group
 from coordinator.shards.ranges import AT_REST, awaits_logs, with_shards, without_records
 
@@ -37,7 +28,6 @@ if TYPE_CHECKING:
     from coordinator.view import ClusterView
 
 SHARD_CHARS_MAX = 64
-KEYSPACE_CHARS_MAX = 56
 """Leaves room for the number in a shard id, `<keyspace>-<number>`."""
 MERGED_MAX = 1000
 """How many merged shards the map remembers, because receipts name shards."""
@@ -78,15 +68,6 @@ def first_layout(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable
     if not up or (len(up) < knobs.replication_factor and not view.work.layout_due):
         return old
     return with_keyspace("default", NewKeyspace(settings, ()), map, view, nonce)
-
-
-def new_keyspace_name(fields: dict[str, Any]) -> str:
-    name = fields.get("keyspace")
-    if type(name) is not str or not is_id(name) or len(name) > KEYSPACE_CHARS_MAX:
-        raise MalformedRequest(f"keyspace must be 1 to {KEYSPACE_CHARS_MAX} letters, digits, '-' and '_'")
-    if name.startswith(STAGED_PREFIX):
-        raise MalformedRequest(f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name")
-    return name
 
 
 def with_keyspace(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:

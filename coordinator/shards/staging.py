@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, PreconditionFailed
+from bus_kv.protocol.admin import ABOVE_EPOCH_MAX, StageKeyspaceRequest
 from bus_kv.protocol.format import require_format
 from bus_kv.protocol.ranges import Ranges, token_range
 from bus_kv.protocol.shard_map import STAGED_PREFIX, STAGING_FORMAT, ShardState, Staging
-from bus_kv.subjects import is_id
-from coordinator.shards.layout import check_running, new_keyspace_name, with_keyspace
+from coordinator.shards.layout import check_running, with_keyspace
 from coordinator.shards.ranges import AT_REST, awaits_logs, confirmation_of, with_shards
 
 if TYPE_CHECKING:
@@ -26,23 +26,18 @@ if TYPE_CHECKING:
     from coordinator.shards.layout import NewKeyspace
     from coordinator.view import ClusterView
 
-ABOVE_EPOCH_MAX = 2_000_000_000
-"""Keyspace numbers come from `last_epoch` too. This leaves over a hundred million of them."""
-
 
 # ---- stage ----
 
 
-def staging_of(fields: dict[str, Any], map: ShardMap, now_ms: int) -> tuple[str, Staging]:
-    """Return the temporary name and the record for `stage_keyspace`. Raises MalformedRequest, PreconditionFailed."""
-    name, above_epoch = fields.get("name"), fields.get("above_epoch", 0)
-    if type(name) is not str or not is_id(name) or not name.startswith(STAGED_PREFIX):
+def staging_of(request: StageKeyspaceRequest, map: ShardMap, now_ms: int) -> Staging:
+    """Return the record for `stage_keyspace`. Raises MalformedRequest, PreconditionFailed."""
+    if not request.name.startswith(STAGED_PREFIX):
         raise MalformedRequest(f"name must be {STAGED_PREFIX} followed by random letters or digits")
-    if type(above_epoch) is not int or not 0 <= above_epoch <= max(ABOVE_EPOCH_MAX, map.last_epoch):
+    if request.above_epoch > max(ABOVE_EPOCH_MAX, map.last_epoch):
         raise MalformedRequest(f"above_epoch must be a whole number from 0 to {ABOVE_EPOCH_MAX}")
-    staging = Staging(new_keyspace_name(fields), now_ms, above_epoch)
     require_format(map.format, STAGING_FORMAT, "a restore")
-    return name, staging
+    return Staging(request.keyspace, now_ms, request.above_epoch)
 
 
 def with_staged(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
@@ -66,16 +61,6 @@ def revealed_as(name: str, map: ShardMap) -> str | None:
 
 
 # ---- record the intent (S3) ----
-
-
-def reveal_fields(fields: dict[str, Any]) -> tuple[list[str], bool | list[str]]:
-    """Return the fields `keyspaces` and `replace` of `reveal_keyspaces`. Raises MalformedRequest."""
-    names, replaces = fields.get("keyspaces"), fields.get("replace", False)
-    if type(names) is not list or not names or not all(type(name) is str for name in names):
-        raise MalformedRequest("keyspaces must be a list of the names of staged keyspaces")
-    if type(replaces) is not bool and type(replaces) is not list:
-        raise MalformedRequest("replace must be true, false or a list of keyspaces")
-    return [*dict.fromkeys(names)], replaces
 
 
 def with_reveal(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bus_kv.protocol.shard_map import GROUPS_MAX
+from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.measure import Timing
 from bus_kv.tools.bench.workloads import Distribution, Rows, Setup, Workload

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.protocol.shard_map import GROUPS_MAX
+from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.runtime.process import FAILED, OK, ProcessError, parse_knobs
 from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, stop_on_sigterm

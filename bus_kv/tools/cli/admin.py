@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import textwrap
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -10,7 +11,10 @@ import typer
 
 from bus_kv.client.admin import drained, merge, move, rebalance, with_group
 from bus_kv.errors import KeyspaceUnknown
-from bus_kv.protocol.shard_map import majority
+from bus_kv.knobs import Knobs
+from bus_kv.protocol.admin import KeyspaceSettings
+from bus_kv.protocol.settings import CLUSTER_SETTINGS
+from bus_kv.protocol.shard_map import ShardMap, majority, settings_of
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.data import Level
 from bus_kv.tools.cli.output import bound_text, ids_text
@@ -24,24 +28,12 @@ ShardOrGroup = Annotated[str, typer.Argument(metavar="SHARD", help="shard id or 
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="node id", show_default=False)]
 Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace name")]
 
-
-class Setting(StrEnum):
-    CONSISTENCY = "consistency"
-    REPLICATION_FACTOR = "replication_factor"
-    MIN_COPIES = "min_copies"
-    HEARTBEAT_INTERVAL_S = "heartbeat_interval_s"
-    HEARTBEAT_MISSES_MAX = "heartbeat_misses_max"
-    HEARTBEAT_GOOD_MIN = "heartbeat_good_min"
-    AUTO_FAILOVER = "auto_failover"
-    AUTO_BALANCE = "auto_balance"
-    READ_LEASE = "read_lease"
-    SPLIT_MB = "split_mb"
-    SPLIT_LOAD = "split_load"
-    GROUPS = "groups"
-
-
-_KEYSPACE_SETTINGS = (Setting.CONSISTENCY, Setting.REPLICATION_FACTOR, Setting.MIN_COPIES)
-"""Settings of one keyspace. All other settings apply to the whole cluster."""
+_KEYSPACE_SETTINGS = KeyspaceSettings.__struct_fields__
+_SETTINGS = (*_KEYSPACE_SETTINGS, *CLUSTER_SETTINGS)
+if TYPE_CHECKING:
+    SettingName = str
+else:
+    SettingName = StrEnum("SettingName", _SETTINGS)  # for typer, which lists and checks the choices
 
 
 # ---- nodes ----
@@ -103,8 +95,7 @@ async def config_get(call: Call, keyspace: Keyspace = "default") -> None:
     """
     settings = await call.with_client(lambda db: _settings(db, keyspace))
     call.out.document(settings)
-    names = ("policy", *map(str, Setting))
-    call.out.table(["name", "value"], [[name, _setting_text(name, settings)] for name in names])
+    call.out.table(["name", "value"], [[name, _setting_text(name, settings)] for name in ("policy", *_SETTINGS)])
 
 
 async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
@@ -119,7 +110,7 @@ async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
 
 def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
     value = settings.get(name)
-    if name == Setting.MIN_COPIES and value is None:
+    if name == "min_copies" and value is None:
         return f"{majority(settings['replication_factor'])} (a majority)"
     if isinstance(value, bool):
         return "on" if value else "off"
@@ -128,7 +119,7 @@ def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
 
 async def config_set(
     call: Call,
-    name: Annotated[Setting, typer.Argument(metavar="NAME", help=" or ".join(Setting), show_default=False)],
+    name: Annotated[SettingName, typer.Argument(metavar="NAME", help=" or ".join(_SETTINGS), show_default=False)],
     value: Annotated[str, typer.Argument(metavar="VALUE", show_default=False)],
     keyspace: Keyspace = "default",
 ) -> None:
@@ -145,20 +136,7 @@ async def config_set(
 
     Cluster settings:
 
-    - heartbeat_interval_s: the interval between a node's heartbeats.
-    - heartbeat_misses_max: a node is declared down after this many missed heartbeats.
-    - heartbeat_good_min: a node is preferred again after this many consecutive heartbeats.
-    - auto_failover (on, off): if off, only bus-kv failover run replaces a primary.
-    - auto_balance (on, off): if off, shards, replicas and primaries move only on request, for a drain, or to meet a
-      replication factor.
-    - read_lease (on, off): if on, a primary answers reads at quorum without asking its backups. That assumes that
-      the rates of the machines' clocks differ by less than 10 %. If off, no read depends on a clock.
-    - split_mb (default 256, 0 disables): a shard is split in half when its keys and values exceed this size.
-    - split_load (default 5000, 0 disables): a shard that exceeds this many operations per second for 30 seconds is
-      split into halves of equal load, unless one key causes most of the load. Automatically split shards merge
-      again below a quarter of both limits.
-    - groups: the number of groups that shards are spread over, each with its own primary. The default, 0, means
-      nodes / replication factor, rounded up.
+    {cluster settings}
 
     Examples:
 
@@ -173,16 +151,29 @@ async def config_set(
     call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
 
 
-def _parse_setting(name: Setting, text: str) -> str | float | bool:
-    if name is Setting.CONSISTENCY:
+def _setting_help(name: str) -> str:
+    (kind, setting), default = CLUSTER_SETTINGS[name], getattr(settings_of(ShardMap(), Knobs()), name)
+    values = " (on, off)" if kind is bool else f" (default {default:g})" if default else ""
+    line = f"- {name}{values}: {setting.help}"
+    return textwrap.fill(line, 116, initial_indent=" " * 4, subsequent_indent=" " * 6)
+
+
+config_set.__doc__ = str(config_set.__doc__).replace(
+    "    {cluster settings}", "\n".join(map(_setting_help, CLUSTER_SETTINGS))
+)
+
+
+def _parse_setting(name: str, text: str) -> str | float | bool:
+    kind = CLUSTER_SETTINGS[name][0] if name in CLUSTER_SETTINGS else int
+    if name == "consistency":
         if text not in [*Level]:
             raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
         return text
-    if name in (Setting.AUTO_FAILOVER, Setting.AUTO_BALANCE, Setting.READ_LEASE):
+    if kind is bool:
         if text not in ("on", "off"):
             raise typer.BadParameter(f"{text!r} is neither on nor off")
         return text == "on"
-    if name is Setting.HEARTBEAT_INTERVAL_S:
+    if kind is float:
         with contextlib.suppress(ValueError):
             return float(text)
         raise typer.BadParameter(f"{text!r} is not a number of seconds")

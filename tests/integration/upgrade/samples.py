@@ -22,6 +22,7 @@ from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, RangesChange, R
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, token_range
 from bus_kv.protocol.requests import DataRequest
+from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import (
     STAGING_FORMAT,
     Configuration,
@@ -32,7 +33,6 @@ from bus_kv.protocol.shard_map import (
     Member,
     Node,
     NodeState,
-    Settings,
     Shard,
     ShardMap,
     ShardState,

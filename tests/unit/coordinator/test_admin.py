@@ -4,16 +4,18 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import Knobs
+from bus_kv.protocol.admin import CreateShardRequest, admin_request
 from bus_kv.protocol.codec import encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat
 from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, ShardMap
 from coordinator.admin.fields import range_of
 from coordinator.admin.operations import Operations
-from coordinator.admin.verbs import WAIT_NS, Admin
+from coordinator.admin.verbs import _VERBS, WAIT_NS, Admin
 from coordinator.view import ClusterView
 from tests.support.maps import a_group, a_map, a_node, a_shard
 
@@ -102,6 +104,35 @@ def test_an_invalid_request_is_refused_at_once(verb: str, fields: dict[str, Any]
     assert harness.admin.next_ns() == NEVER_NS
 
 
+@pytest.mark.parametrize(
+    ("verb", "fields", "code", "text"),
+    [
+        ("config", {"groups": True}, "MALFORMED_REQUEST", "groups must be a whole number from 0 to 64"),
+        ("config", {"read_lease": 1}, "MALFORMED_REQUEST", "read_lease must be true or false"),
+        ("config", {"heartbeat_interval_s": 0}, "MALFORMED_REQUEST", "must be a number from 0.05 to 3600"),
+        ("split", {"shard": "s1", "at": 7}, "MALFORMED_REQUEST", "at must be a key, as text or bytes"),
+        ("split", {"shard": "s1", "at": ""}, "MALFORMED_REQUEST", "a key is empty"),
+        ("move", {"shard": "s1", "from": 7}, "NODE_UNKNOWN", "from must be a node's id; see `bus-kv nodes list`"),
+        ("create_keyspace", {"keyspace": "k" * 57}, "MALFORMED_REQUEST", "keyspace must be 1 to 56 letters"),
+        ("recover", {"plan": 7}, "PRECONDITION_FAILED", "see bus-kv recover"),
+    ],
+)
+def test_a_refusal_says_what_the_field_must_be(verb: str, fields: dict[str, Any], code: str, text: str) -> None:
+    harness = Harness()
+    harness.ask(verb, **fields)
+    assert harness.codes == [code]
+    assert text in harness.replies[0].message
+
+
+@pytest.mark.parametrize("verb", _VERBS)
+def test_every_field_has_the_words_for_its_refusal(verb: str) -> None:
+    shape, _ = _VERBS[verb]
+    required = {f.encode_name: "_staged-x" for f in structs.fields(shape) if f.required}
+    for name in shape.__struct_encode_fields__:
+        with pytest.raises(BusKVError, match=f"^{name} must be (?!None)"):
+            admin_request(verb, shape, {**required, **({"keyspaces": ["k"]} if "reveal" in verb else {}), name: {}})
+
+
 def test_an_unknown_verb_gets_the_list_of_verbs() -> None:
     harness = Harness()
     harness.ask("fly")
@@ -147,11 +178,11 @@ def test_splitting_an_empty_shard_suggests_a_key_only_for_policy_range(policy: s
 
 def test_a_new_shard_of_a_hash_keyspace_gets_the_hashes_that_no_shard_has() -> None:
     map = a_map(*HASHES.values(), version=7, keyspaces={"users": Keyspace("hash")})
-    assert range_of("u2", {}, "users", map) == (b"\x40", b"\x80")
-    assert range_of("u1", {}, "users", map) == (b"", b"\x40"), "a repeat"
+    assert range_of(CreateShardRequest("u2", "users"), map) == (b"\x40", b"\x80")
+    assert range_of(CreateShardRequest("u1", "users"), map) == (b"", b"\x40"), "a repeat"
     (first, second) = HASHES.values()
     joined = replace(map, shards={"u1": replace(first, end=b"\x80"), "u3": second})
-    assert range_of("u4", {}, "users", joined) == (b"\xc0", None)
+    assert range_of(CreateShardRequest("u4", "users"), joined) == (b"\xc0", None)
 
 
 def test_requests_are_refused_without_a_map() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat
-from bus_kv.protocol.shard_map import Settings
+from bus_kv.protocol.settings import Settings
 from coordinator.groups.detector import QUARANTINE_MAX, Detector
 
 

@@ -7,7 +7,8 @@ from itertools import count
 import pytest
 
 from bus_kv.errors import ShardUnavailable
-from bus_kv.protocol.shard_map import Keyspace, Node, NodeState, Settings, ShardMap
+from bus_kv.protocol.settings import Settings
+from bus_kv.protocol.shard_map import Keyspace, Node, NodeState, ShardMap
 from coordinator.shards.layout import NewKeyspace, with_keyspace
 from coordinator.view import ClusterView
 from tests.support.maps import a_map, a_node

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from bus_kv.errors import PreconditionFailed
+from bus_kv.protocol.admin import AdminRequest, CreateKeyspaceRequest, MoveRequest
 from bus_kv.protocol.shard_map import Keyspace, NodeState
 from coordinator.balance.balancer import rebalance_plan
 from coordinator.balance.shards import expedite_spare_groups, pinned_shards
@@ -186,10 +187,10 @@ def test_a_group_leaves_long_after_its_node_is_drained_but_not_while_that_is_dow
     assert world.sizes() == {"g1": 1000}
 
 
-@pytest.mark.parametrize("fields", [{"shard": "s1"}, {"keyspace": "default"}])
-def test_a_shard_placed_by_an_operator_is_pinned_for_a_while(fields: dict[str, str]) -> None:
+@pytest.mark.parametrize("placing", [MoveRequest("s1", group="g1"), CreateKeyspaceRequest("default", group="g1")])
+def test_a_shard_placed_by_an_operator_is_pinned_for_a_while(placing: AdminRequest) -> None:
     world = grown(3)
-    world.view.work.delays.block("move", pinned_shards("", {**fields, "group": "g1"}, world.map), 500)
+    world.view.work.delays.block("move", pinned_shards(placing, world.map), 500)
     world.join(1)
     assert not world.run(490)
     assert plan_of(world)["steps"], "unless an operator asks for balance"

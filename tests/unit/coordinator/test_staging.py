@@ -9,6 +9,7 @@ import pytest
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
+from bus_kv.protocol.admin import ABOVE_EPOCH_MAX
 from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, Ranges
@@ -18,7 +19,6 @@ from coordinator.admin.verbs import Admin
 from coordinator.coordinator import next_map
 from coordinator.shards.layout import with_split
 from coordinator.shards.ranges import generation_of, order_for, waiting_groups
-from coordinator.shards.staging import ABOVE_EPOCH_MAX
 from coordinator.view import ClusterView, Confirmed
 from tests.support.maps import a_group, a_map, members_of, nodes_of
 

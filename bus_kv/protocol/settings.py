@@ -1,0 +1,85 @@
+"""The settings of a cluster. The verb `config`, the command line and the reference all follow from `Settings`."""
+
+from dataclasses import dataclass, fields
+from typing import Annotated, NamedTuple, get_args
+
+from msgspec import Meta
+
+GROUPS_MAX = 64
+FLAG = Meta(description="true or false")
+
+
+def between(least: float, greatest: int) -> Meta:
+    """Return the bounds of a field in an admin request, with the words for its refusal."""
+    what = "a number" if isinstance(least, float) else "a whole number"
+    return Meta(ge=least, le=greatest, description=f"{what} from {least} to {greatest}")
+
+
+class Setting(NamedTuple):
+    allowed: Meta
+    """What an operator may set. The bounds of the stored value may be wider, because a knob may have given it."""
+    help: str
+
+
+_POSITIVE, _LIMIT = Meta(gt=0, le=10**6), Meta(ge=0, le=10**9)
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """Cluster-wide settings that `bus-kv config set` changes at run time. `settings_of` gives the first values."""
+
+    heartbeat_interval_s: Annotated[
+        float, _POSITIVE, Setting(between(0.05, 3600), "the interval between a node's heartbeats.")
+    ]
+    heartbeat_misses_max: Annotated[
+        int, _POSITIVE, Setting(between(1, 1000), "a node is declared down after this many missed heartbeats.")
+    ]
+    heartbeat_good_min: Annotated[
+        int, _POSITIVE, Setting(between(1, 1000), "a node is preferred again after this many consecutive heartbeats.")
+    ]
+    auto_failover: Annotated[bool, Setting(FLAG, "if off, only bus-kv failover run replaces a primary.")] = True
+    auto_balance: Annotated[
+        bool,
+        Setting(
+            FLAG,
+            "if off, shards, replicas and primaries move only on request, for a drain, or to meet a replication "
+            "factor.",
+        ),
+    ] = True
+    split_mb: Annotated[
+        int,
+        _LIMIT,
+        Setting(between(0, 10**9), "a shard is split in half when its keys and values exceed this size; 0 disables."),
+    ] = 256
+    split_load: Annotated[
+        int,
+        _LIMIT,
+        Setting(
+            between(0, 10**9),
+            "a shard that exceeds this many operations per second for 30 seconds is split into halves of equal load, "
+            "unless one key causes most of the load; 0 disables. Automatically split shards merge again below a "
+            "quarter of both limits.",
+        ),
+    ] = 5000
+    groups: Annotated[
+        int,
+        Meta(ge=0, le=GROUPS_MAX),
+        Setting(
+            between(0, GROUPS_MAX),
+            "the number of groups that shards are spread over, each with its own primary. The default, 0, means "
+            "nodes / replication factor, rounded up.",
+        ),
+    ] = 0
+    read_lease: Annotated[
+        bool,
+        Setting(
+            FLAG,
+            "if on, a primary answers reads at quorum without asking its backups. That assumes that the rates of the "
+            "machines' clocks differ by less than 10 %. If off, no read depends on a clock.",
+        ),
+    ] = True
+
+
+CLUSTER_SETTINGS: dict[str, tuple[type, Setting]] = {
+    field.name: (get_args(field.type)[0], get_args(field.type)[-1]) for field in fields(Settings)
+}
