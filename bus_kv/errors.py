@@ -25,13 +25,38 @@ MalformedRequest, KeyTooLarge and ValueTooLarge are also ValueErrors, because th
 Local errors (BusError, ClusterError) are defined where they are raised.
 """
 
-from __future__ import annotations
-
 import re
-from typing import Any, ClassVar
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, NotRequired, TypedDict, Unpack, final
 
 _HEAD_CHARS = 100
 _RESEND = re.compile(r"[;,] send it again( with the same request_id)?( to find out)?")
+
+
+class ErrorDetail(TypedDict, total=False):
+    request_id: str
+    """The id under which a repeat returns the unknown outcome."""
+    met: str
+    version: Sequence[int]
+    cause: int
+    """The index of the operation that made an atomic batch fail."""
+    cold: list[int]
+    """The operations of an impatient batch that need the disk."""
+    cursor: str
+    since: int
+    """The end of a gap in a watch, in milliseconds since the Unix epoch."""
+    slice: str
+    """The first slice of a reply that is larger than a message."""
+    format: int
+
+
+@final
+class ErrorBody(ErrorDetail):
+    """A failed request or operation on the wire. No other reply has a `code`, and a reader needs no more."""
+
+    code: str
+    message: NotRequired[str]
+    retry: NotRequired[bool]
 
 
 class BusKVError(Exception):
@@ -45,7 +70,7 @@ class BusKVError(Exception):
     message_chars_max: ClassVar[int] = 240
     """Messages are truncated because they may quote client input and are also sent in a header."""
 
-    def __init__(self, message: str, /, *, retriable: bool | None = None, **detail: Any) -> None:
+    def __init__(self, message: str, /, *, retriable: bool | None = None, **detail: Unpack[ErrorDetail]) -> None:
         """Create the error. `retriable` overrides the default of the class."""
         if retriable is not None:
             self.retriable = retriable
@@ -60,8 +85,7 @@ class BusKVError(Exception):
     def is_final(self) -> bool:
         return False
 
-    def to_body(self) -> dict[str, Any]:
-        """Return the wire body: `{"code", "message", "retry", …detail}`."""
+    def to_body(self) -> ErrorBody:
         return {"code": self.code, "message": self.message, "retry": self.retriable, **self.detail}
 
 
@@ -120,7 +144,7 @@ class CursorTooOld(RequestError):
 
     @property
     def cursor(self) -> str:
-        return str(self.detail["cursor"])
+        return self.detail["cursor"]
 
 
 class DataError(BusKVError):
@@ -196,7 +220,7 @@ class OutcomeUnknown(IndefiniteError):
         """The id to retry with; None if the request changes no data."""
         return self.detail.get("request_id")
 
-    def advising(self, advice: str) -> OutcomeUnknown:
+    def advising(self, advice: str) -> "OutcomeUnknown":
         """Replace the advice to resend, for a caller that cannot pass `request_id`. Other advice stays."""
         if not (self.retriable or _RESEND.search(self.message)):
             return self
@@ -224,10 +248,10 @@ def _leaves(cls: type[BusKVError]) -> list[type[BusKVError]]:
 CODES: dict[str, type[BusKVError]] = {cls.code: cls for cls in _leaves(BusKVError)}
 
 
-def from_body(body: dict[str, Any]) -> BusKVError:
+def from_body(body: Mapping[str, object]) -> BusKVError:
     """Return the exception for a wire body. An unknown code becomes Internal, and keeps its `retry`."""
     known = ("code", "message", "retry", "retriable")
-    detail = {name: value for name, value in body.items() if name not in known}
+    detail: Any = {name: value for name, value in body.items() if name not in known}  # a newer release may add fields
     message = str(body.get("message", ""))
     cls = CODES.get(str(body.get("code")))
     if cls is None:

@@ -390,12 +390,10 @@ class CoordinatorMachine:
         collect_maps(self._context, self._monitor.poll)
 
     def _respond(self, request: Received, began_ns: int, result: dict[str, Any] | BusKVError) -> None:
-        failure = headers = None
-        if isinstance(result, BusKVError):
-            failure, headers, result = result, failure_headers(result), result.to_body()
+        failure = result if isinstance(result, BusKVError) else None
         self.endpoint.record(self._context.now_ns - began_ns, failure)
-        body = encode_body(codec_of(request.body), result)
-        self._context.emit(Publish(request.reply, body, headers))
+        body = encode_body(codec_of(request.body), result.to_body() if isinstance(result, BusKVError) else result)
+        self._context.emit(Publish(request.reply, body, failure_headers(failure) if failure else None))
 
 
 # ---- the next map: pure functions ----

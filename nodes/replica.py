@@ -26,6 +26,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges
+from bus_kv.protocol.replies import CountPage, DeletedPage, GroupReply, ImportReply, ScanPage
 from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, ShardRequest
 from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
@@ -321,14 +322,14 @@ class Replica:
             return self._find_keys(request, query, wanted.pairs)
         return self._scans.scan(query, on_page, request.deadline_ns)
 
-    def _on_page(self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError) -> None:
+    def _on_page(self, request: Request, level: str, losses: int, page: GroupReply | BusKVError) -> None:
         """Send a page under the lease, or after a round (R5). `losses` is the count from before the read."""
         log, refusal = self.log, self.not_serving(request.epoch)
         if refusal is None and losses != self.store.ranges.losses:
             refusal = self.store.unavailable("a shard was moved or deleted")
         if refusal is not None or isinstance(page, BusKVError):
             return request.respond(refusal or page)
-        expires_at = [item["expires_at"] for item in page.get("items", ()) if "expires_at" in item]
+        expires_at = [item["expires_at"] for item in page["items"] if "expires_at" in item] if "items" in page else []
         if level != "one" and self._awaits_expiry(request, expires_at):
             return None
         request.read_at = (*log.tail.base, self.store.ranges.committed_version)
@@ -346,7 +347,7 @@ class Replica:
             count = self.store.append_import(query.prefix, query.rows)
         except BusKVError as error:
             return request.respond(error)
-        return self.log.reply_when_durable("quorum", request.deadline_ns, request.respond, {"imported": count})
+        return self.log.reply_when_durable("quorum", request.deadline_ns, request.respond, ImportReply(imported=count))
 
     def _reply_to_receipt(self, request: Request, version: tuple[int, int], failure: BusKVError | None) -> None:
         """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""
@@ -374,11 +375,16 @@ class Replica:
         return self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
 
     def _delete_keys(
-        self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]], page: dict[str, Any] | BusKVError
+        self,
+        request: Request,
+        query: ScanRequest,
+        ranges: list[tuple[bytes, bytes]],
+        page: ScanPage | CountPage | BusKVError,
     ) -> None:
         """Delete the keys of `page`. It is from the first of `ranges`. If it has none, continue after it."""
         if isinstance(page, BusKVError):
             return request.respond(page)
+        assert "items" in page, "a delete_prefix does not count"
         rest = ranges[1:] if page["next"] is None else [(page["next"], ranges[0][1]), *ranges[1:]]
         if rest and not page["items"]:
             # One page per turn: there may be thousands of empty ones.
@@ -421,7 +427,7 @@ class Replica:
         self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[1])
 
 
-def delete_prefix_batch(query: ScanRequest, page: dict[str, Any]) -> Batch:
+def delete_prefix_batch(query: ScanRequest, page: ScanPage) -> Batch:
     """Return the batch that deletes the keys of a page, under the request's id.
 
     It begins with a marker that names the prefix. A repeated request finds other keys, so the group recognizes it by
@@ -448,7 +454,7 @@ def delete_prefix_batch(query: ScanRequest, page: dict[str, Any]) -> Batch:
 
 def delete_prefix_result(
     query: ScanRequest, reply: BatchReply | BusKVError, may_be_gained: bool
-) -> dict[str, Any] | BusKVError:
+) -> DeletedPage | BusKVError:
     """Return the number of deleted keys, the last version, and where to continue.
 
     `may_be_gained` means that the scan found keys that a hand-over may have brought. If the first execution found none,
@@ -463,12 +469,9 @@ def delete_prefix_result(
     # such a batch, and after a hand-over a repeat could not tell which of them had ended it.
     has_keys, deleted = len(reply.outcomes) > 1, reply.outcomes.count(b.DELETED)
     has_more = has_keys and (reply.outcomes[-1] == b.MISSING or not deleted)
-    return {
-        "deleted": deleted,
-        "version": [*versions[-1]] if versions else None,
-        "next": query.start if has_more else None,
-        **({"skipped": True} if may_be_gained and len(reply.outcomes) == 1 else {}),
-    }
+    version = [*versions[-1]] if versions else None
+    page = DeletedPage(deleted=deleted, version=version, next=query.start if has_more else None)
+    return {**page, "skipped": True} if may_be_gained and len(reply.outcomes) == 1 else page
 
 
 class Replicas(dict[str, Replica]):

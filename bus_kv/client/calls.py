@@ -13,6 +13,7 @@ from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
 from bus_kv.routing.pending import Retried
 
 if TYPE_CHECKING:
+    from bus_kv.protocol.replies import OperationOutcome
     from bus_kv.routing.atomic import Collector
 
 ADMIN_READING_VERBS = ("check", "cut", "failovers")
@@ -125,7 +126,7 @@ class Call(Retried):
         return fields
 
 
-def _final_result(call: Call, result: dict[str, Any]) -> dict[str, Any]:
+def _final_result(call: Call, result: OperationOutcome) -> OperationOutcome:
     """Apply C5 to one result of a batch."""
     return call.final_error(from_body(result)).to_body() if "code" in result else result
 

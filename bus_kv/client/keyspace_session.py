@@ -40,7 +40,7 @@ class KeyspaceSession(Session):
         super()._send_to(node, [pending for pending in batches if pending.batch.has_writes])
         super()._send_to(node, [pending for pending in batches if not pending.batch.has_writes])
 
-    def _send_message(self, subject: str, fields: Any, batches: list[PendingBatch]) -> None:
+    def _send_message(self, subject: str, fields: object, batches: list[PendingBatch]) -> None:
         subject = in_keyspace(subject, self._keyspace, not batches[0].batch.has_writes)
         super()._send_message(subject, fields, batches)
 

@@ -96,7 +96,7 @@ def _rolled_back(receipt: Receipt) -> BusKVError:
     return ConsistencyNotMet(
         f"{_name(receipt)} was rolled back: its primary was lost before a majority had it; write it again",
         met="rolled_back",
-        version=receipt.version,
+        version=receipt.version or (),
     )
 
 
@@ -105,7 +105,7 @@ def _not_reached(receipt: Receipt, level: str, last_error: BusKVError | None) ->
         return ConsistencyNotMet(
             f"{_name(receipt)} is committed at quorum but did not reach every member in time",
             met="quorum",
-            version=receipt.version,
+            version=receipt.version or (),
         )
     reason = f" ({last_error.message})" if last_error else ""
     return OutcomeUnknown(f"{_name(receipt)} did not reach {level} in time{reason}; wait again")

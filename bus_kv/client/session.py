@@ -32,6 +32,7 @@ from bus_kv.routing.router import UNREADABLE, Router, too_large
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from bus_kv.protocol.replies import BatchResults, OperationOutcome
     from bus_kv.subjects import Subjects
 
 TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
@@ -39,7 +40,6 @@ OUTSTANDING_MAX = 200_000
 """Operations that may wait in one client. Further ones fail with OVERLOADED."""
 MAP_FRESH_NS = 100 * MILLISECOND_NS
 """A map younger than this is read again only if it is known to be stale."""
-_IS_FOUND = bytes(o in (b.REPLACED, b.DELETED, b.FOUND) for o in range(256))
 
 
 class Session(Router):
@@ -189,7 +189,7 @@ class Session(Router):
         if pending.is_one_request:
             return wire_results(pending, reply)
         if not pending.is_read:
-            found = map(bool, reply.outcomes.translate(_IS_FOUND))
+            found = map(bool, reply.outcomes.translate(b.WAS_FOUND))
             level, status = repeat(batch.consistency), repeat(self.status)
             columns = (pending.shards(), versions, found, level, status)
             if not reply.values:
@@ -392,7 +392,7 @@ class Session(Router):
             request.batch.traces = [(0, len(request.batch), call.trace)]
         return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns)
 
-    def _on_group_result(self, call: Call, result: dict[str, Any] | BusKVError) -> None:
+    def _on_group_result(self, call: Call, result: BatchResults | BusKVError) -> None:
         call.collector = None  # it refers to the call, and only the garbage collector frees a cycle
         self.outstanding += 1  # until now, only its operations were counted
         if isinstance(result, BusKVError) and result.retriable:
@@ -583,7 +583,7 @@ class Session(Router):
         """
         writes = [write for write in self._unfinished.writes if write.client in self._client_ids]
 
-        def on_results(results: list[Any]) -> None:
+        def on_results(results: list[OperationOutcome]) -> None:
             done = [w for w, r in zip(writes, results, strict=True) if unfinished.is_resolved(r)]
             self._unfinished.remove(done)
             self._complete((handle,), (len(done) == len(writes),))

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from bus_kv.protocol.batch import Sizes
+    from bus_kv.protocol.replies import OperationOutcome
     from bus_kv.protocol.requests import RequestId
     from bus_kv.protocol.shard_map import Keyspace
 
@@ -182,7 +183,7 @@ class Unfinished:
             if len(refs) > 1:
                 _, aborts.keys[i] = home_of([(name, own or b"") for name, own in refs], keyspaces)
 
-    def on_abort_result(self, write: Write, results: list[Any]) -> None:
+    def on_abort_result(self, write: Write, results: list[OperationOutcome]) -> None:
         """Unblock the keys. If the ABORT failed, the next blocked write triggers another one."""
         if is_resolved(results[0]):
             self.remove([write])
@@ -213,9 +214,9 @@ def abort_batches(
     return batches
 
 
-def is_resolved(result: Any) -> bool:
+def is_resolved(result: OperationOutcome) -> bool:
     """Return whether the result of an ABORT shows that the write has taken effect or never will."""
-    failure = from_body(result) if isinstance(result, dict) and "code" in result else None
+    failure = from_body(result) if "code" in result else None
     return failure is None or not (failure.retriable or isinstance(failure, Internal))
 
 

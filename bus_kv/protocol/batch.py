@@ -24,7 +24,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from bus_kv import knobs
-from bus_kv.errors import KeyTooLarge, MalformedRequest, ValueTooLarge
+from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.commands import COMMANDS
 
@@ -74,6 +74,8 @@ UNDONE: another operation of the atomic batch was refused."""
 
 APPLIED = (CREATED, REPLACED, DELETED)
 """Outcomes that change a key and use a seq."""
+WAS_FOUND = bytes([outcome in (FOUND, REPLACED, DELETED) for outcome in range(256)])
+"""Translation table: outcome -> whether the key existed."""
 OUTCOME_NAMES = {CREATED: "created", REPLACED: "replaced", DELETED: "deleted"}
 
 Version: TypeAlias = tuple[int, int]
@@ -578,7 +580,7 @@ class BatchReply(Struct):
     """Seq of each operation's version, 0 where there is none; a plain number n means n, n+1, n+2 …"""
     values: list[bytes | None] | None = None
     expires_at: dict[int, int] = {}
-    failures: dict[int, dict[str, Any]] = {}
+    failures: dict[int, ErrorBody] = {}
     read: tuple[int, int, int] | None = None
     """(epoch, seq, age_ms) of the state that a ONE read was answered from."""
 
@@ -602,45 +604,43 @@ class BatchReply(Struct):
         epochs = [self.epochs] * count if isinstance(self.epochs, int) else self.epochs
         return [v if v[1] else None for v in zip(epochs, seqs, strict=True)]
 
-    def to_wire(self) -> dict[str, Any]:
-        wire: dict[str, Any] = {"outcomes": self.outcomes, "epochs": self.epochs, "seqs": self.seqs}
-        for name in ("values", "read"):
-            if getattr(self, name):
-                wire[name] = getattr(self, name)
-        for name in ("expires_at", "failures"):
-            if getattr(self, name):
-                wire[name] = [*getattr(self, name).items()]
+    def to_wire(self) -> WireReply:
+        wire: WireReply = {"outcomes": self.outcomes, "epochs": self.epochs, "seqs": self.seqs}
+        if self.values:
+            wire["values"] = self.values
+        if self.read:
+            wire["read"] = self.read
+        if self.expires_at:
+            wire["expires_at"] = [*self.expires_at.items()]
+        if self.failures:
+            wire["failures"] = [*self.failures.items()]
         return wire
 
 
-class _Reply(TypedDict):
+class WireReply(TypedDict):
+    """A `BatchReply` without its empty fields. Sparse columns are pairs, because maps on the wire have text keys."""
+
     outcomes: bytes
     epochs: Count | list[Count]
     seqs: Count | list[Count]
     values: NotRequired[list[bytes | None]]
     expires_at: NotRequired[list[tuple[Count, Count]]]
-    failures: NotRequired[list[tuple[Count, dict[str, Any]]]]
+    failures: NotRequired[list[tuple[Count, ErrorBody]]]
     read: NotRequired[tuple[Count, Count, Difference]]
 
 
-def check_reply(wire: Any, count: int) -> dict[str, Any]:
-    """Validate the `batch` field of a reply to `count` operations. Raises MalformedRequest."""
-    reply: dict[str, Any] = {**shaped(wire, _Reply)}
-    columns = [reply["outcomes"], reply["epochs"], reply["seqs"], reply.get("values", count)]
-    lengths = [count if type(column) is int else len(column) for column in columns]
-    _require(lengths == [count] * 4, "the reply has the wrong number of results")
-    _require("values" in reply or FOUND not in reply["outcomes"], "the reply lacks its values")
-    for index, _ in reply.get("failures", ()):
-        _require(index < count, "a failure names no operation")
+def decode_batch_reply(fields: object, count: int) -> BatchReply:
+    """Validate and convert the `batch` field of a reply to `count` operations. Raises MalformedRequest."""
+    wire = shaped(fields, WireReply)
+    reply = BatchReply(wire["outcomes"], wire["epochs"], wire["seqs"], wire.get("values"), read=wire.get("read"))
+    reply.expires_at.update(wire.get("expires_at", ()))
+    reply.failures.update(wire.get("failures", ()))
+    for column in (reply.outcomes, reply.epochs, reply.seqs, reply.values):
+        if isinstance(column, bytes | list) and len(column) != count:
+            raise MalformedRequest("the reply has the wrong number of results")
+    _require(reply.values is not None or FOUND not in reply.outcomes, "the reply lacks its values")
+    _require(max(reply.failures, default=-1) < count, "a failure names no operation")
     return reply
-
-
-def decode_batch_reply(wire: dict[str, Any]) -> BatchReply:
-    """Convert the validated `batch` field of a reply."""
-    for name in ("expires_at", "failures"):
-        if name in wire:
-            wire[name] = dict(wire[name])
-    return BatchReply(**wire)
 
 
 # ---- sizes ----

@@ -56,7 +56,11 @@ def decode_body(body: bytes) -> tuple[Codec, dict[str, Any]]:
         return Codec.CBOR, _text_to_bytes(decode_cbor(body))
     if body and body.lstrip(b" \t\r\n")[:1] != b"{":
         raise MalformedRequest("the body is neither a JSON object nor a CBOR map")
-    return Codec.JSON, _from_json(_decode_json(body or b"{}"), _DEPTH_MAX)
+    try:
+        value = msgspec.json.decode(body or b"{}")
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise MalformedRequest(f"the body is not valid JSON: {error}") from None
+    return Codec.JSON, _from_json(value, _DEPTH_MAX)
 
 
 def decode_cbor(body: bytes) -> dict[str, Any]:
@@ -91,12 +95,12 @@ def encode_cbor(value: Any) -> bytes:
         raise TypeError(str(error)) from None
 
 
-def encode_body(codec: Codec, value: dict[str, Any]) -> bytes:
+def encode_body(codec: Codec, value: Mapping[str, object]) -> bytes:
     """Encode a reply in the codec of its request."""
     return cbor2.dumps(value) if codec is Codec.CBOR else encode_json(value)
 
 
-def encode_json(value: dict[str, Any]) -> bytes:
+def encode_json(value: Mapping[str, object]) -> bytes:
     """Encode as JSON text; byte fields become UTF-8 text, or base64 under `<name>_b64`."""
     return _encode_json(to_json(value))
 
@@ -136,14 +140,6 @@ def _refuse_tag(*_: Any) -> NoReturn:
 _REFUSED_TAGS = dict.fromkeys(_TAGS, _refuse_tag)
 
 
-def _decode_json(body: bytes) -> dict[str, Any]:
-    try:
-        value: dict[str, Any] = msgspec.json.decode(body)  # an object, because it starts with "{"
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise MalformedRequest(f"the body is not valid JSON: {error}") from None
-    return value
-
-
 def _from_json(value: Any, depth: int) -> Any:
     if not isinstance(value, list | dict):
         return value
@@ -151,7 +147,7 @@ def _from_json(value: Any, depth: int) -> Any:
         raise MalformedRequest(f"the body is nested deeper than {_DEPTH_MAX}")
     if isinstance(value, list):
         return [_from_json(item, depth - 1) for item in value]
-    result: dict[str, Any] = {}
+    result: dict[str, object] = {}
     for name, item in value.items():
         if name in _BASE64_FIELDS:
             try:

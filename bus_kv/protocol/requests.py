@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.watch import ChangesRequest
 
@@ -72,8 +72,8 @@ class ScanRequest:
     """Read the records with versions in (after, until] as Arrow, in that order. The bounds are positions at once."""
     verb: str = field(default="scan", init=False)
 
-    def to_wire(self) -> dict[str, Any]:
-        fields = {
+    def to_wire(self) -> dict[str, object]:
+        fields: dict[str, object] = {
             "start": self.start,
             "end": self.end,
             "limit": self.limit,
@@ -114,7 +114,7 @@ class HistoryRequest:
     consistency: str | None = None
     verb: str = field(default="history", init=False)
 
-    def to_wire(self) -> dict[str, Any]:
+    def to_wire(self) -> dict[str, object]:
         return {"key": self.key, "limit": self.limit, "before": self.before}
 
 
@@ -250,38 +250,6 @@ def make_cursor(request: ScanRequest, position: bytes) -> str:
 def cursor_at(key: bytes) -> str:
     """Return a cursor that resumes at this key, in either direction and under either policy."""
     return _AT_KEY + key.hex()
-
-
-# ---- results ----
-
-
-def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) -> dict[str, Any]:
-    """Return the result of operation `i` as docs/reference/requests.md describes it, or its failure body."""
-    if i in reply.failures:
-        return reply.failures[i]
-    outcome, version = reply.outcomes[i], reply.version(i)
-    value = reply.values[i] if reply.values else None
-    if batch.kinds[i] == b.GET_VERSION:
-        return {"found": outcome == b.FOUND, "version": version and [*version], "shard": shard}
-    result: dict[str, Any]
-    if batch.kinds[i] != b.GET:
-        result = {} if value is None else {"value": value}
-        # A write of a transaction over several groups may have no version yet.
-        if version is not None or outcome not in b.APPLIED:
-            result["version"] = version and [*version]
-        result["shard"], result["consistency"] = shard, batch.consistency
-        result["found"] = outcome in (b.REPLACED, b.DELETED)
-        return result
-    result = {"key": batch.keys[i], "found": outcome == b.FOUND}
-    if outcome == b.FOUND:
-        # A transaction that reads its own write gets no version.
-        result |= {"value": value} | ({"version": [*version]} if version else {})
-        if i in reply.expires_at:
-            result["expires_at"] = reply.expires_at[i]
-    result |= {"shard": shard, "node": node, "consistency": batch.consistency}
-    if reply.read is not None:
-        result["read"] = dict(zip(("epoch", "seq", "age_ms"), reply.read, strict=True))
-    return result
 
 
 def within(request: ScanRequest, start: bytes, end: bytes | None) -> tuple[ScanRequest, bytes | None]:

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from bus_kv import knobs
 from bus_kv.errors import BusKVError, Conflict, PreconditionFailed, ValueTooLarge, WrongShard, from_body
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch
-from bus_kv.protocol.requests import result_of
+from bus_kv.protocol.replies import result_of
 from bus_kv.protocol.transactions import fingerprint, home_of, written
 from bus_kv.routing.pending import PendingBatch
 
@@ -23,10 +23,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.protocol.batch import BatchReply
+    from bus_kv.protocol.replies import BatchResults, OperationOutcome
     from bus_kv.protocol.requests import DataRequest, RequestId
     from bus_kv.routing.router import Router
 
-    Result: TypeAlias = dict[str, Any] | BusKVError
+    OnDone: TypeAlias = Callable[[BatchResults | BusKVError], None]
+    OnResults: TypeAlias = Callable[[list[OperationOutcome]], None]
 
 FIRST_INDEX = 2
 """Index of the client's first operation in an atomic batch. Lower indexes are reserved for the decision."""
@@ -37,15 +39,15 @@ class Collector:
 
     __slots__ = ("is_cancelled", "missing", "on_done", "results")
 
-    def __init__(self, on_done: Callable[[list[Any]], None], missing: int) -> None:
+    def __init__(self, on_done: OnResults, missing: int) -> None:
         self.on_done, self.missing = on_done, missing
-        self.results: list[Any] = [None] * missing
+        self.results: list[OperationOutcome] = [{}] * missing
         self.is_cancelled = False
 
-    def handles(self) -> list[Any]:
+    def handles(self) -> list[tuple[Collector, int]]:
         return [*zip(repeat(self), range(self.missing))]
 
-    def set_result(self, position: int, outcome: Any) -> None:
+    def set_result(self, position: int, outcome: OperationOutcome | BusKVError) -> None:
         self.results[position] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
         self.missing -= 1
         if not self.missing:
@@ -53,7 +55,7 @@ class Collector:
 
 
 def submit_atomic(
-    router: Router, request: DataRequest, id: RequestId, on_done: Callable[[Result], None], now_ns: int
+    router: Router, request: DataRequest, id: RequestId, on_done: OnDone, now_ns: int
 ) -> Collector | None:
     """Send an atomic request to the group that owns its keys. `on_done` receives the reply or the error.
 
@@ -110,7 +112,7 @@ def execute(
     router: Router,
     keyspace: str,
     batch: Batch,
-    on_done: Callable[[list[Any]], None],
+    on_done: OnResults,
     now_ns: int,
     group: str = "",
     extra_time_ns: int = 0,
@@ -128,7 +130,7 @@ def execute(
     return collector
 
 
-def _on_results(on_done: Callable[[Result], None], offset: int, reads: int | None, results: list[Any]) -> None:
+def _on_results(on_done: OnDone, offset: int, reads: int | None, results: list[OperationOutcome]) -> None:
     """Build the reply. `reads` is the size of a transaction's read set, or None for an atomic batch.
 
     The reply to an atomic batch has one result per operation even if the batch was refused.
@@ -142,24 +144,24 @@ def _on_results(on_done: Callable[[Result], None], offset: int, reads: int | Non
     return on_done(committed(results[offset:], reads or 0))
 
 
-def committed(results: list[Any], reads: int) -> dict[str, Any]:
+def committed(results: list[OperationOutcome], reads: int) -> BatchResults:
     """Return the reply to a committed transaction, without the results of its read checks."""
     return {"committed": True, "results": results[reads:]}
 
 
-def failure_of(results: list[Any], offset: int) -> BusKVError | None:
+def failure_of(results: list[OperationOutcome], offset: int) -> BusKVError | None:
     """Return why an atomic batch was refused, if it was. The client's operations start at `offset`."""
-    if "code" not in results[0]:
+    first = results[0]
+    if "code" not in first:
         return None
-    cause = results[0].get("cause")
-    position = 0 if cause is None else offset + cause
+    position = offset + first["cause"] if "cause" in first else 0
     return from_body(results[position if position < len(results) else 0])
 
 
-def wire_results(pending: PendingBatch, reply: BatchReply) -> list[Any]:
+def wire_results(pending: PendingBatch, reply: BatchReply) -> list[OperationOutcome | BusKVError]:
     """Return the result of each operation in wire format."""
     batch = pending.batch
-    results: list[Any] = [
+    results: list[OperationOutcome | BusKVError] = [
         result_of(batch, reply, i, shard, pending.replied_by) for i, shard in enumerate(pending.shards())
     ]
     if pending.is_one_request and b.UNANSWERED in reply.outcomes:

@@ -12,22 +12,13 @@ from msgspec import Struct
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from_body
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import (
-    CLIENT_BYTES,
-    ENVELOPE_BYTES,
-    OPERATION_BYTES,
-    TRACE_BYTES,
-    Batch,
-    Traces,
-    Version,
-    operation_bytes,
-    select_sparse,
-    select_traces,
-)
+from bus_kv.protocol.batch import Batch, Traces, Version, select_sparse, select_traces
 from bus_kv.protocol.shard_map import ShardMap, ShardState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from bus_kv.protocol.replies import GroupReply
 
 LATE_NS_MIN = 5 * MILLISECOND_NS
 """A reply is late when it takes longer than this and twice the lane's average."""
@@ -122,12 +113,12 @@ class Columns(Struct):
     def fitting(self, count: int, bytes_max: int) -> int:
         """Return how many of the first `count` operations fit: at least one, and only whole transactions."""
         keys, values = self.keys[:count], filter(None, self.values[:count])
-        bytes_max -= ENVELOPE_BYTES + _name_bytes(self.keyspaces[:count])
-        client_bytes = CLIENT_BYTES if self.clients else 0
+        bytes_max -= b.ENVELOPE_BYTES + _name_bytes(self.keyspaces[:count])
+        client_bytes = b.CLIENT_BYTES if self.clients else 0
         if self.traces:
-            bytes_max -= TRACE_BYTES * len([first for first, _, _ in self.traces if first < count])
-        if sum(map(len, keys)) + sum(map(len, values)) + count * (OPERATION_BYTES + client_bytes) > bytes_max:
-            sizes = [size + client_bytes for size in map(operation_bytes, keys, self.values or repeat(None))]
+            bytes_max -= b.TRACE_BYTES * len([first for first, _, _ in self.traces if first < count])
+        if sum(map(len, keys)) + sum(map(len, values)) + count * (b.OPERATION_BYTES + client_bytes) > bytes_max:
+            sizes = [size + client_bytes for size in map(b.operation_bytes, keys, self.values or repeat(None))]
             count = max(1, bisect_right([*accumulate(sizes)], bytes_max))
         if count < len(self.indexes):
             cut = self.numbers[count]
@@ -316,7 +307,7 @@ class Retried:
         return failure
 
 
-class Query(Protocol):
+class GroupQuery(Protocol):
     """A request to one group that is not a batch, such as a page of a scan."""
 
     has_changed: bool
@@ -329,10 +320,10 @@ class Query(Protocol):
     def route(self, map: ShardMap) -> str | None:
         """Prepare the next attempt and return its group, if there is one."""
 
-    def fields(self) -> dict[str, Any]:
-        """Return the wire fields of the request."""
+    def to_wire(self) -> tuple[dict[str, object], int]:
+        """Return the request's fields, and the size of the rows that they carry."""
 
-    def read(self, fields: dict[str, Any]) -> dict[str, Any]:
+    def read(self, fields: object) -> GroupReply:
         """Validate and return a reply. Raises MalformedRequest."""
 
 
@@ -348,7 +339,7 @@ class PendingBatch(Retried):
     """Deadline for each handle, ascending."""
     batch: Batch = field(default_factory=lambda: Batch(b"", []))
     """Empty if there is a query."""
-    query: Query | None = None
+    query: GroupQuery | None = None
     at_one: bool = False
     """Whether the batch holds only gets at ONE."""
     is_one_request: bool = False
@@ -406,9 +397,9 @@ class PendingBatch(Retried):
         """The keyspace of each operation."""
         return self.batch.keyspaces or [self.keyspace] * len(self.handles)
 
-    def to_wire(self) -> tuple[dict[str, Any], int]:
+    def to_wire(self) -> tuple[dict[str, object], int]:
         """Return the request's fields and an upper bound of their encoded size."""
-        head: dict[str, Any] = {"group": self.group}
+        head: dict[str, object] = {"group": self.group}
         if self.keyspace:
             head["keyspace"] = self.keyspace
         if not self.to_any_replica:
@@ -416,10 +407,10 @@ class PendingBatch(Retried):
         if self.is_impatient:
             head["impatient"] = True
         if self.query is not None:
-            fields = self.query.fields()
-            return head | fields, 3 * KEY_BYTES_MAX + ENVELOPE_BYTES + len(fields.get("import", b""))
+            fields, rows_bytes = self.query.to_wire()
+            return head | fields, 3 * KEY_BYTES_MAX + b.ENVELOPE_BYTES + rows_bytes
         batch = self.batch.encode()
-        return {**head, "batch": batch}, len(batch) + ENVELOPE_BYTES // 2
+        return {**head, "batch": batch}, len(batch) + b.ENVELOPE_BYTES // 2
 
     def shards(self) -> list[str]:
         """Return the shard of each operation, according to the map of the latest attempt."""

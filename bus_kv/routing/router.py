@@ -35,6 +35,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
+from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
 from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import Sizes
     from bus_kv.subjects import Subjects
 
-Result: TypeAlias = tuple[BatchReply, list[Any]] | dict[str, Any] | BusKVError
+Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
 """A batch reply with its results, the reply to a query, or an error."""
 Reply: TypeAlias = Result | None
 """None stands for "no responders"."""
@@ -216,7 +217,7 @@ class Router:
 
     def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
         """Pack batches into messages for a node. With ANY, send each one to the read subject of its first shard."""
-        message: dict[PendingBatch, dict[str, Any]] = {}
+        message: dict[PendingBatch, object] = {}
         subject, room = self._subjects.node_request(node), self.sizes.message
         for pending in batches:
             fields, size = pending.to_wire()
@@ -236,7 +237,7 @@ class Router:
         if message:
             self._send_message(subject, {"requests": [*message.values()]}, [*message])
 
-    def _send_message(self, subject: str, fields: Any, batches: list[PendingBatch]) -> None:
+    def _send_message(self, subject: str, fields: object, batches: list[PendingBatch]) -> None:
         correlation = self._request(subject, encode_cbor(fields))
         self._messages[correlation] = dict(enumerate(batches))
         for position, pending in enumerate(batches):
@@ -287,7 +288,7 @@ class Router:
                 replies[pending] = pending.query.read(fields)
             else:
                 pending.replied_by = str(fields.get("node", pending.node))
-                reply = b.decode_batch_reply(b.check_reply(fields["batch"], len(pending.handles)))
+                reply = b.decode_batch_reply(fields["batch"], len(pending.handles))
                 replies[pending] = reply, self._results(pending, reply)
         return replies, max(0, *[fields.get("map_version", 0) for fields in encoded])
 

@@ -124,7 +124,6 @@ class _Written(Struct, gc=False):
 
 
 _encode = json.Encoder().encode
-_IS_FOUND = bytes([outcome in (b.FOUND, b.REPLACED, b.DELETED) for outcome in range(256)])
 _OMITTED = repeat(UNSET)
 
 
@@ -133,7 +132,7 @@ def encode_results(batch: Batch, reply: BatchReply, shards: list[str], node: str
 
     Raises UnicodeDecodeError if a key or a value is not text.
     """
-    found, level = map(bool, reply.outcomes.translate(_IS_FOUND)), repeat(batch.consistency)
+    found, level = map(bool, reply.outcomes.translate(b.WAS_FOUND)), repeat(batch.consistency)
     values: Any = reply.values
     versions: Iterable[Any]
     if is_whole := values and None not in values:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import compress, filterfalse, groupby
 from math import ceil
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import PLAIN, Publish, Received, Replies, SendRequest
@@ -20,7 +20,8 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, codec_of, context_in
-from bus_kv.protocol.requests import DataRequest, ScanRequest, locate, result_of
+from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
+from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
 from bus_kv.protocol.shard_map import STAGING_FORMAT
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, PendingBatch, Route
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
     from nodes.context import Context
     from nodes.groups.requests import Requests
 
-    Result: TypeAlias = dict[str, Any] | BusKVError
-
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
@@ -53,10 +52,10 @@ _PLAIN = (bytes, ReplyTo)
 
 
 @dataclass(slots=True)
-class Call:
-    """A client request in progress. It serves as the router's handle, except for `Calls`."""
+class Caller:
+    """A client request in progress. It serves as the router's handle, except for `Calls` and pages."""
 
-    respond: Callable[[Result], None]
+    respond: Respond
     size: int = 0
     """Bytes of keys and values."""
 
@@ -79,7 +78,7 @@ class Gateway(Router):
         """The adaptive limit of concurrent operations."""
         self._reduced_ns = 0
         """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
-        self.start_transaction: Callable[[DataRequest, tuple[str, int], Callable[[Result], None]], None]
+        self.start_transaction: Callable[[DataRequest, tuple[str, int], Respond], None]
         """Starts a transaction that spans groups. Set by the node."""
         self.start_alone: Callable[[Received], None]
         """Handles a request that `accept` cannot take, which is nearly always an invalid one. Set by the node."""
@@ -183,9 +182,7 @@ class Gateway(Router):
 
     # ---- other requests ----
 
-    def start(
-        self, request: DataRequest | ShardRequest, now_ns: int, respond: Callable[[Result], None], trace: str = ""
-    ) -> None:
+    def start(self, request: DataRequest | ShardRequest, now_ns: int, respond: Respond, trace: str = "") -> None:
         """Route a request. `respond` is called exactly once."""
         if self.is_full:
             return respond(Overloaded("this node has too many requests in progress; send it again"))
@@ -201,25 +198,25 @@ class Gateway(Router):
                 identity = keyspace.identity if self._node.map.format >= STAGING_FORMAT else None
                 if request.erase == ("", 0):  # a delete_prefix without a request_id
                     request.erase = self._node.request_ids.next()
-            return self._start_page(Page(request, trace, identity), Call(respond), now_ns)
+            return self._start_page(Page(request, trace, identity), respond, now_ns)
         batch = request.batch
         if request.verb == "cancel":
             respond = partial(_respond_to_cancel, respond)
-        call = Call(respond, batch.data_bytes)
+        call = Caller(respond, batch.data_bytes)
         self._bytes += call.size
         if batch.atomic:
             return self._start_atomic(request, call, now_ns, trace)
         batch.traces = [(0, len(batch), trace)] if trace else []
         return self._start_batch(request, call, now_ns)
 
-    def _start_atomic(self, request: DataRequest, call: Call, now_ns: int, trace: str) -> None:
+    def _start_atomic(self, request: DataRequest, call: Caller, now_ns: int, trace: str) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
         id, batch = request.request_id or self._node.request_ids.next(), request.batch
         batch.traces = [(0, len(batch), trace)] if trace else []
 
         finish = partial(self._respond, call)
 
-        def on_result(result: Result) -> None:
+        def on_result(result: BatchResults | BusKVError) -> None:
             has_time = self._node.now_ns - now_ns < self.timeout_ns // 2
             if isinstance(result, WrongShard) and has_time:  # a move has separated its keys
                 return self.start_transaction(request, id, finish)
@@ -228,7 +225,7 @@ class Gateway(Router):
         if not submit_atomic(self, request, id, on_result, now_ns):
             self.start_transaction(request, id, finish)
 
-    def _start_batch(self, request: DataRequest, call: Call, now_ns: int) -> None:
+    def _start_batch(self, request: DataRequest, call: Caller, now_ns: int) -> None:
         """Route operations that share one request id."""
         batch, count = request.batch, len(request.batch)
         batch.consistency = request.consistency or ""
@@ -248,16 +245,15 @@ class Gateway(Router):
             pending.is_one_request = request.verb == "batch"
             self.submit(pending, now_ns)
 
-    def _start_page(self, page: Page, call: Call, now_ns: int) -> None:
-        def respond(outcome: Result) -> None:
-            result = page.result(outcome)
+    def _start_page(self, page: Page, respond: Respond, now_ns: int) -> None:
+        def on_reply(reply: GroupReply | BusKVError) -> None:
+            result = page.result(reply)
             if result is None:
-                self._start_page(page, call, now_ns)
+                self._start_page(page, respond, now_ns)
             else:
-                call.respond(result)
+                respond(result)
 
-        deadline_ns = now_ns + self.timeout_ns
-        pending = PendingBatch(page.request.keyspace, [Call(respond)], [deadline_ns], query=page)
+        pending = PendingBatch(page.request.keyspace, [on_reply], [now_ns + self.timeout_ns], query=page)
         self.submit(pending, self._node.now_ns)
 
     # ---- load ----
@@ -364,7 +360,7 @@ class Gateway(Router):
         request.reply_to = partial(self._on_local_reply, pending, pending.id)
         requests.admit(pending.group, pending.keyspace, request)
 
-    def _on_local_reply(self, pending: PendingBatch, id: int, reply: BatchReply | dict[str, Any] | BusKVError) -> None:
+    def _on_local_reply(self, pending: PendingBatch, id: int, reply: BatchReply | GroupReply | BusKVError) -> None:
         if pending.id == id:  # otherwise the attempt was abandoned
             if len(pending.handles) >= LINGER_FROM and pending.lane is not None and pending.lane.in_flight == 1:
                 self._linger(pending.lane, pending)
@@ -398,8 +394,10 @@ class Gateway(Router):
                 if type(handle) is tuple:
                     collector, position = handle
                     collector.set_result(position, outcome)
-                else:
+                elif type(handle) is Caller:
                     self._respond(handle, outcome)
+                else:
+                    handle(outcome)
             return
         self._bytes -= pending.batch.data_bytes
         calls: Iterable[tuple[int, int]] = zip(pending.batch.kinds, pending.deadlines_ns, strict=True)
@@ -417,7 +415,7 @@ class Gateway(Router):
             node.endpoints[b.KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
         node.add_effect(Replies(handles, outcomes))
 
-    def _respond(self, call: Call, result: Result) -> None:
+    def _respond(self, call: Caller, result: VerbReply | BusKVError) -> None:
         self._bytes -= call.size
         call.respond(result)
 
@@ -430,9 +428,9 @@ class Gateway(Router):
                 self.peers.silent_groups.pop(report.id, None)
 
 
-def _respond_to_cancel(respond: Callable[[Result], None], result: Result) -> None:
+def _respond_to_cancel(respond: Respond, result: OperationResult | BusKVError) -> None:
     """Translate the result of an ABORT. A refusal means that the request will never take effect."""
     if isinstance(result, PreconditionFailed):
         respond({"state": "cancelled"})
     else:
-        respond({"state": "done", **result} if isinstance(result, dict) else result)
+        respond(result if isinstance(result, BusKVError) else OperationResult(state="done") | result)

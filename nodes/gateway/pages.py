@@ -2,46 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING
 
-from bus_kv.errors import MalformedRequest, NoShard, ShardUnknown
-from bus_kv.protocol.codec import Count, Position, shaped
+from bus_kv.errors import BusKVError, NoShard, ShardUnknown
+from bus_kv.protocol import replies
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, make_cursor, within
 from bus_kv.routing.router import being_replaced
 
 if TYPE_CHECKING:
-    from bus_kv.errors import BusKVError
+    from bus_kv.protocol.replies import GroupReply, VerbReply
     from bus_kv.protocol.requests import ShardRequest
     from bus_kv.protocol.shard_map import DeletedRange, ShardMap, Stretch
 
 
-class _ScanPage(TypedDict):
-    next: bytes | None
-    items: NotRequired[list[dict[str, Any]]]
-    count: NotRequired[Count]
-    rows: NotRequired[bytes]
-    after: NotRequired[Position | None]
-    deleted: NotRequired[Count]
-    skipped: NotRequired[bool]
-    version: NotRequired[Position | None]
-
-
-class _HistoryPage(TypedDict):
-    key: bytes
-    versions: list[dict[str, Any]]
-    next: Position | None
-
-
-class _State(TypedDict):
-    state: str
-
-
-class _Imported(TypedDict):
-    imported: Count
-
-
 class Page:
-    """A `Query` for the router.
+    """A `GroupQuery` for the router.
 
     A scan reads one stretch per request. A delete_prefix visits whole groups, because a group evaluates a request_id
     only once. A receipt visits groups until one of them knows its epoch.
@@ -123,76 +99,67 @@ class Page:
         self._empty.update(self._groups[:1])
         return len(self._groups) > 1
 
-    def fields(self) -> dict[str, Any]:
+    def to_wire(self) -> tuple[dict[str, object], int]:
         request = self.group_request
-        fields: dict[str, Any] = {request.verb: request.to_wire(), "consistency": request.consistency}
+        fields: dict[str, object] = {request.verb: request.to_wire(), "consistency": request.consistency}
         fields |= {} if self.handed is None else {"handed": self.handed}
         fields |= {} if self._identity is None else {"identity": self._identity}
-        return fields | {"trace": self.trace} if self.trace else fields
+        fields |= {"trace": self.trace} if self.trace else {}
+        return fields, len(request.rows) if isinstance(request, ImportRequest) else 0
 
-    def read(self, fields: dict[str, Any]) -> dict[str, Any]:
-        request = self.request
-        if isinstance(request, ReceiptRequest):
-            return {**shaped(fields, _State)}
-        if isinstance(request, HistoryRequest):
-            return {**shaped(fields, _HistoryPage)}
-        if isinstance(request, ImportRequest):
-            return {**shaped(fields, _Imported)}
-        page = {**shaped(fields, _ScanPage)}
-        if missing := _empty_page(request).keys() - page.keys() - {"version"}:
-            raise MalformedRequest(f"a page without {min(missing)}")
-        return page
+    def read(self, fields: object) -> GroupReply:
+        match self.request:
+            case ReceiptRequest():
+                return shaped(fields, replies.ReceiptReply)
+            case HistoryRequest():
+                return shaped(fields, replies.HistoryPage)
+            case ImportRequest():
+                return shaped(fields, replies.ImportReply)
+            case ScanRequest() as scan if scan.erase or scan.export:
+                return shaped(fields, replies.DeletedPage) if scan.erase else shaped(fields, replies.ExportPage)
+            case ScanRequest() as scan:
+                return shaped(fields, replies.CountPage) if scan.count_only else shaped(fields, replies.ScanPage)
 
-    def result(self, reply: dict[str, Any] | BusKVError) -> dict[str, Any] | BusKVError | None:
+    def result(self, reply: GroupReply | BusKVError) -> VerbReply | BusKVError | None:
         """Convert a group's reply to the client's. Return None if the next group must be queried."""
         request = self.request
-        if isinstance(request, ReceiptRequest):
-            return self._receipt_result(request, reply)
-        if isinstance(request, ImportRequest):
-            return reply
-        if isinstance(request, HistoryRequest):
-            if isinstance(reply, dict):
-                position = reply.pop("next")
-                reply["cursor"] = None if position is None else f"{position[0]}.{position[1]}"
-            return reply
-        if isinstance(reply, NoShard) and self._is_replaced:
-            return being_replaced(request.keyspace)
-        if isinstance(reply, NoShard):  # no shard overlaps the rest of the range
-            self._resume_at, self._groups = None, []
-            reply = {"next": None, **_empty_page(request)}
-        if not isinstance(reply, dict):
-            return reply
-        position = reply.pop("next")
-        if request.export:
-            return reply | {"rest": self._resume_at}
-        if not request.erase:
-            position = self._resume_at if position is None else position
-            reply["cursor"] = None if position is None else make_cursor(request, position)
-            return reply
-        self._is_skipped |= reply.pop("skipped", False)
-        if not reply["deleted"] and position is None and self._skip_group():
-            return None
-        has_more = position is not None or len(self._groups) > 1 or self._is_skipped
-        return {"results": [{**reply, "more": has_more}]}
-
-    def _receipt_result(
-        self, request: ReceiptRequest, reply: dict[str, Any] | BusKVError
-    ) -> dict[str, Any] | BusKVError | None:
-        if isinstance(reply, NoShard):
+        if isinstance(reply, NoShard) and isinstance(request, ReceiptRequest):
             return ShardUnknown(f"there is no shard {request.shard!r}; see `bus-kv shards list`")
-        if reply != {"state": "unknown"}:
+        if isinstance(reply, NoShard) and isinstance(request, ScanRequest):
+            if self._is_replaced:
+                return being_replaced(request.keyspace)
+            reply, self._resume_at, self._groups = _empty_page(request), None, []  # no shard has the rest of the range
+        if isinstance(reply, BusKVError) or "imported" in reply:
             return reply
-        if self._skip_group():
-            return None
-        return {"state": "rolled_back"} if self._is_lost else reply
+        if "state" in reply:
+            if reply["state"] != "unknown":
+                return reply
+            return None if self._skip_group() else {"state": "rolled_back" if self._is_lost else "unknown"}
+        if "versions" in reply:
+            cursor = None if reply["next"] is None else "{}.{}".format(*reply["next"])
+            return {"key": reply["key"], "versions": reply["versions"], "cursor": cursor}
+        if "rows" in reply:
+            return {"rows": reply["rows"], "after": reply["after"], "rest": self._resume_at}
+        if "deleted" in reply:
+            self._is_skipped |= "skipped" in reply and reply["skipped"]
+            if not reply["deleted"] and reply["next"] is None and self._skip_group():
+                return None
+            has_more = reply["next"] is not None or len(self._groups) > 1 or self._is_skipped
+            return {"results": [{"deleted": reply["deleted"], "version": reply["version"], "more": has_more}]}
+        assert isinstance(request, ScanRequest), "`read` has checked that the page fits the request"
+        position = self._resume_at if reply["next"] is None else reply["next"]
+        cursor = None if position is None else make_cursor(request, position)
+        if "count" in reply:
+            return {"count": reply["count"], "cursor": cursor}
+        return {"items": reply["items"], "cursor": cursor}
 
 
-def _empty_page(request: ScanRequest) -> dict[str, Any]:
+def _empty_page(request: ScanRequest) -> GroupReply:
     if request.erase:
-        return {"deleted": 0, "version": None}
+        return {"deleted": 0, "version": None, "next": None}
     if request.export:
-        return {"rows": b"", "after": None}
-    return {"count": 0} if request.count_only else {"items": []}
+        return {"rows": b"", "after": None, "next": None}
+    return {"count": 0, "next": None} if request.count_only else {"items": [], "next": None}
 
 
 def _overlap(stretch: Stretch | DeletedRange, request: ScanRequest) -> bool:

@@ -10,12 +10,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING
 
-from bus_kv.errors import BusKVError, Conflict, from_body
+from bus_kv.errors import Conflict, from_body
 from bus_kv.knobs import extra_time_ns
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, split_batch
+from bus_kv.protocol.replies import OperationOutcome
 from bus_kv.routing.atomic import Collector
 from bus_kv.routing.pending import PendingBatch
 
@@ -24,10 +25,9 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.requests import DataRequest
     from bus_kv.protocol.transactions import QualifiedKey
+    from bus_kv.routing.atomic import OnDone, OnResults
     from nodes.context import Context
     from nodes.gateway.gateway import Gateway
-
-    Respond: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
 
 TRIES_MAX = 3
 """After this many tries the transaction holds its keys, so that frequent writers cannot starve it."""
@@ -38,7 +38,7 @@ class _Reading:
     batch: Batch
     """Gets, and checks of versions that the client has read."""
     keys: Sequence[QualifiedKey]
-    respond: Respond
+    respond: OnDone
     fall_back: Callable[[], None]
     tries: int = 0
 
@@ -51,7 +51,7 @@ class ReadOnlyTransactions:
     def __init__(self, node: Context, gateway: Gateway) -> None:
         self._node, self._gateway = node, gateway
 
-    def start(self, request: DataRequest, respond: Respond, fall_back: Callable[[], None]) -> None:
+    def start(self, request: DataRequest, respond: OnDone, fall_back: Callable[[], None]) -> None:
         """Reply with one result per operation, or Conflict if a check fails. Call `fall_back` after TRIES_MAX."""
         batch = request.batch
         names = request.keyspaces or [request.keyspace] * len(batch)
@@ -65,25 +65,31 @@ class ReadOnlyTransactions:
         wanted = [(b.GET_VERSION, reading.keys), (b.GET, gets)]
         return self._send_reads(wanted, reading.trace, partial(self._read_versions_again, reading))
 
-    def _read_versions_again(self, reading: _Reading, results: list[Any]) -> None:
+    def _read_versions_again(self, reading: _Reading, results: list[OperationOutcome]) -> None:
         versions, gets = results[: len(reading.keys)], results[len(reading.keys) :]
         compare = partial(self._compare, reading, versions, gets)
         self._send_reads([(b.GET_VERSION, reading.keys)], reading.trace, compare)
 
-    def _compare(self, reading: _Reading, before: list[Any], gets: list[Any], versions: list[Any]) -> None:
+    def _compare(
+        self,
+        reading: _Reading,
+        before: list[OperationOutcome],
+        gets: list[OperationOutcome],
+        versions: list[OperationOutcome],
+    ) -> None:
         assert len(before) == len(versions) == len(reading.batch), "T8: every key is read twice"
         failures = [result for result in before + versions if "code" in result]
-        failures += [result for result in gets if result.get("retry")]
+        failures += [result for result in gets if "code" in result and result["retry"]]
         if failures:
             return reading.respond(from_body(failures[0]))
         if before != versions:
             return self._read(reading)
-        results, read = [], iter(gets)
+        results, read = list[OperationOutcome](), iter(gets)
         for i, (kind, known) in enumerate(zip(reading.batch.kinds, versions, strict=True)):
-            version = known["version"] if known["found"] else None
+            version = known["version"] if "code" not in known and known["found"] else None
             if kind == b.GET:
-                results.append(next(read))
-                if "code" not in results[-1] and results[-1].get("version") != version:
+                results.append(got := next(read))
+                if "code" not in got and got.get("version") != version:
                     return self._read(reading)
             else:
                 wanted = reading.batch.conditions[i]
@@ -93,7 +99,7 @@ class ReadOnlyTransactions:
         return reading.respond({"results": results})
 
     def _send_reads(
-        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str, on_results: Callable[[list[Any]], None]
+        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str, on_results: OnResults
     ) -> None:
         """Read each (kind, keys) at QUORUM from any groups. `on_results` gets one result per key, in order."""
         now_ns, sizes = self._node.now_ns, self._node.sizes

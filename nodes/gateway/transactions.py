@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from bus_kv.errors import (
     BusKVError,
@@ -60,15 +60,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.protocol.batch import BatchReply
+    from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
     from bus_kv.protocol.requests import DataRequest
     from bus_kv.protocol.shard_map import Group, ShardMap
     from bus_kv.protocol.transactions import QualifiedKey
+    from bus_kv.routing.atomic import OnResults
     from nodes.context import Context
     from nodes.gateway.gateway import Gateway
     from nodes.replica import Replica
 
-    Result: TypeAlias = dict[str, Any] | BusKVError
-    Respond: TypeAlias = Callable[[Result], None]
     GroupId: TypeAlias = tuple[str, int]
     """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
 
@@ -103,7 +103,7 @@ class _Transaction:
     extra_time_ns: int
     """The steps share this time, beyond the usual limit of each."""
 
-    def reply(self, result: Result) -> None:
+    def reply(self, result: BatchResults | BusKVError) -> None:
         """Reply in the format of the verb. An atomic `batch` has one result per operation even if it is refused."""
         if self.request.verb == "txn":
             if isinstance(result, PreconditionFailed):
@@ -117,7 +117,7 @@ class _Transaction:
 
 
 @dataclass(slots=True)
-class _Attempt:
+class _Commit:
     """One attempt to commit a transaction. Operations are identified by their index in the request."""
 
     txn: _Transaction
@@ -127,7 +127,7 @@ class _Attempt:
     """The operations that the home group executes with the decision."""
     held: list[list[list[int]]]
     """The operations of each participant, in pieces that fit into a log entry."""
-    results: list[Any]
+    results: list[OperationOutcome]
     votes: int = 0
     refusal: BusKVError | None = None
     refused_token: bytes = b""
@@ -170,7 +170,7 @@ class Transactions(TimedComponent):
         if not attempt.held:
             self._commit(attempt)
 
-    def _plan(self, txn: _Transaction) -> _Attempt:
+    def _plan(self, txn: _Transaction) -> _Commit:
         """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard, ShardUnavailable, ValueTooLarge."""
         request, batch, map = txn.request, txn.request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
@@ -198,7 +198,7 @@ class Transactions(TimedComponent):
             trace=batch.traces[0][2] if batch.traces else None,
             patience=pieces + txn.extra_time_ns // HOLD_TIMEOUT_NS,
         )
-        return _Attempt(txn, step, at_home, [*held.values()], [None] * len(batch))
+        return _Commit(txn, step, at_home, [*held.values()], [{}] * len(batch))
 
     def _check_floor(self, group: Group, keyspace: str) -> None:
         """Refuse at once what a group would refuse (R13). Each hold would have to be settled when the group is back."""
@@ -231,21 +231,23 @@ class Transactions(TimedComponent):
 
     # ---- step 1: hold ----
 
-    def _hold(self, attempt: _Attempt, group: GroupId, pieces: list[list[int]]) -> None:
+    def _hold(self, attempt: _Commit, group: GroupId, pieces: list[list[int]]) -> None:
         """Send a participant the first of its remaining pieces. Sending all at once could overload its log."""
         held = attempt.txn.request.batch.select(pieces[0])
         head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode())
         on_vote = partial(self._on_vote, attempt, group, pieces)
         self._send(group, joined(head, held), on_vote, txn=attempt.txn)
 
-    def _on_vote(self, attempt: _Attempt, group: GroupId, pieces: list[list[int]], results: list[Any]) -> None:
+    def _on_vote(
+        self, attempt: _Commit, group: GroupId, pieces: list[list[int]], results: list[OperationOutcome]
+    ) -> None:
         assert attempt.votes < len(attempt.held), "T2: each participant votes once"
         refusal = failure_of(results, 1)
         if refusal is None:
             for i, result in zip(pieces[0], results[1:], strict=True):
                 attempt.results[i] = result
         elif attempt.refusal is None:
-            self._record_refusal(attempt, refusal, results[0].get("cause"), pieces[0])
+            self._record_refusal(attempt, refusal, results[0], pieces[0])
         if pieces[1:] and attempt.refusal is None:
             return self._hold(attempt, group, pieces[1:])
         attempt.votes += 1
@@ -253,16 +255,18 @@ class Transactions(TimedComponent):
             return None
         return self._commit(attempt) if attempt.refusal is None else self._abort(attempt)
 
-    def _record_refusal(self, attempt: _Attempt, refusal: BusKVError, cause: Any, indexes: list[int]) -> None:
+    def _record_refusal(
+        self, attempt: _Commit, refusal: BusKVError, head: OperationOutcome, indexes: list[int]
+    ) -> None:
         attempt.refusal, batch = refusal, attempt.txn.request.batch
-        if type(cause) is int and 0 <= cause < len(indexes):
-            i = indexes[cause]
+        if "cause" in head and 0 <= head["cause"] < len(indexes):
+            i = indexes[head["cause"]]
             keyspace = self._node.map.keyspaces.get(batch.keyspaces[i])
             attempt.refused_token = keyspace.token_of(batch.keys[i]) if keyspace else b""
 
     # ---- step 2: decide ----
 
-    def _commit(self, attempt: _Attempt) -> None:
+    def _commit(self, attempt: _Commit) -> None:
         """Ask the home group to commit. It refuses if one of its own operations fails, or after an earlier abort."""
         assert (attempt.votes, attempt.refusal) == (len(attempt.held), None), "T3: all voted yes"
         step, request = self._decision(attempt, COMMITTED), attempt.txn.request
@@ -273,11 +277,11 @@ class Transactions(TimedComponent):
         batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
         self._send(step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn, attempt.txn)
 
-    def _decision(self, attempt: _Attempt, kind: str) -> Step:
+    def _decision(self, attempt: _Commit, kind: str) -> Step:
         took_ms = (self._node.now_ns - attempt.txn.since_ns) // MILLISECOND_NS
         return attempt.step._replace(kind=kind, took_ms=took_ms, refused=attempt.refused_token)
 
-    def _on_commit_reply(self, attempt: _Attempt, results: list[Any]) -> None:
+    def _on_commit_reply(self, attempt: _Commit, results: list[OperationOutcome]) -> None:
         failure = failure_of(results, FIRST_INDEX)
         if failure is None:
             has_won = "code" not in results[1]
@@ -291,12 +295,12 @@ class Transactions(TimedComponent):
             self._reply(attempt, failure)
             self._settle(attempt, commit=False)
         elif failure.definite:  # the home group did not evaluate the batch
-            self._record_refusal(attempt, failure, results[0].get("cause"), attempt.at_home)
+            self._record_refusal(attempt, failure, results[0], attempt.at_home)
             self._abort(attempt)
         else:
             self._reply(attempt, failure)  # the outcome is unknown, so recovery settles the holds
 
-    def _abort(self, attempt: _Attempt) -> None:
+    def _abort(self, attempt: _Commit) -> None:
         """End an attempt that a group has refused."""
         if isinstance(attempt.refusal, Overloaded):
             # The transaction stays undecided, so the client can send the same request again.
@@ -315,10 +319,10 @@ class Transactions(TimedComponent):
         attempt, "" if that attempt is already settled, or None if the transaction is aborted.
         """
 
-        def on_results(results: list[Any]) -> None:
+        def on_results(results: list[OperationOutcome]) -> None:
             failure = failure_of(results, 1)
-            if failure is None:
-                return on_decision(bytes(results[0].get("value") or b"").decode(), None)
+            if "code" not in results[0]:
+                return on_decision((results[0].get("value") or b"").decode(), None)
             return on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
 
         assert step.kind == ABORTED, "T5: a query never commits"
@@ -329,7 +333,7 @@ class Transactions(TimedComponent):
         batch.traces = step.traces(2)
         self._send(group, batch, on_results, step.txn)
 
-    def _on_abort_reply(self, attempt: _Attempt, winner: str | None, failure: BusKVError | None) -> None:
+    def _on_abort_reply(self, attempt: _Commit, winner: str | None, failure: BusKVError | None) -> None:
         if isinstance(failure, WrongShard | NoShard):
             return self._restart(attempt)
         if failure is not None:
@@ -346,7 +350,7 @@ class Transactions(TimedComponent):
             self._reply(attempt, Conflict(f"a group could not take part: {refusal.message}"))
         return self._settle(attempt, commit=winner == attempt.step.attempt)
 
-    def _restart(self, attempt: _Attempt) -> None:
+    def _restart(self, attempt: _Commit) -> None:
         """Plan again because a key has moved (T7). The holds are dropped now, since a hand-over may wait for them."""
         node, txn = self._node, attempt.txn
         node.fetch_map()
@@ -360,13 +364,13 @@ class Transactions(TimedComponent):
 
     # ---- step 3: reply ----
 
-    def _reply(self, attempt: _Attempt, result: Result) -> None:
+    def _reply(self, attempt: _Commit, result: BatchResults | BusKVError) -> None:
         self._attempts.discard(attempt.step.attempt)
         attempt.txn.reply(result)
 
     # ---- step 4: settle ----
 
-    def _settle(self, attempt: _Attempt, *, commit: bool) -> None:
+    def _settle(self, attempt: _Commit, *, commit: bool) -> None:
         self._settle_all(attempt.step._replace(kind=SETTLE, commit=commit))
 
     def _settle_all(self, step: Step) -> None:
@@ -384,7 +388,7 @@ class Transactions(TimedComponent):
         batch.traces = step.traces(1)
         self._send(group, batch, partial(self._on_settle_reply, step, group))
 
-    def _on_settle_reply(self, step: Step, group: GroupId, results: list[Any]) -> None:
+    def _on_settle_reply(self, step: Step, group: GroupId, results: list[OperationOutcome]) -> None:
         failure = failure_of(results, 1)
         if failure is not None and failure.retriable:
             self._to_resend.append((step, group))
@@ -538,7 +542,7 @@ class Transactions(TimedComponent):
         self,
         group: GroupId,
         batch: Batch,
-        on_results: Callable[[list[Any]], None],
+        on_results: OnResults,
         id: tuple[str, int] | None = None,
         txn: _Transaction | None = None,
     ) -> None:

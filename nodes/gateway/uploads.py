@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING
 
 from bus_kv.errors import BusKVError, Overloaded, ValueTooLarge
 from bus_kv.knobs import SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX
@@ -12,11 +12,10 @@ from bus_kv.protocol.requests import DataRequest
 from nodes.context import TimedComponent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
+    from bus_kv.protocol.replies import Respond
     from nodes.context import Context
-
-    Respond: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
 
 OPERATIONS_PER_KEY = 2
 """A transaction typically reads and writes each key once."""

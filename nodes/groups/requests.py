@@ -26,7 +26,7 @@ prefixes to requests and strips them from replies.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import PLAIN, REQUESTS, Calls, Publish, Received, Replies
@@ -62,6 +62,7 @@ from bus_kv.protocol.codec import (
 from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
 from bus_kv.protocol.messages import failure_headers
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
+from bus_kv.protocol.replies import BatchResults, ColumnarReply, GroupReply, OperationOutcome, VerbReply, result_of
 from bus_kv.protocol.requests import (
     HistoryRequest,
     ImportRequest,
@@ -69,7 +70,6 @@ from bus_kv.protocol.requests import (
     ScanRequest,
     ShardRequest,
     cursor_at,
-    result_of,
     within,
 )
 from bus_kv.protocol.transactions import check_steps, step_of
@@ -87,6 +87,8 @@ if TYPE_CHECKING:
     from nodes.context import Context
     from nodes.groups.slices import Slices
     from nodes.replication.log import ReplicatedLog
+
+    AnyReply: TypeAlias = VerbReply | GroupReply | ColumnarReply
 
 REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""
@@ -325,13 +327,14 @@ class Requests:
 
     # ---- 3. reply ----
 
-    def reply(self, request: Request, result: BatchReply | dict[str, Any] | BusKVError) -> None:
+    def reply(self, request: Request, result: BatchReply | GroupReply | BusKVError) -> None:
         """Count a request, deliver its result and end its span. Every admitted request ends here exactly once."""
         node, reply_to = self._node, request.reply_to
         assert reply_to is not None
         if request.timer:
             self.timers.stop(request.timer)
-            result = strip_prefixes(result)
+            if isinstance(result, dict):
+                strip_prefixes(result)
 
         if request.counted_as is not None:
             verb, level, count = request.counted_as
@@ -349,11 +352,10 @@ class Requests:
 
         if not isinstance(reply_to, ReplyTo):
             reply_to(result)
-        elif reply_to.ops is not None:
+        elif reply_to.ops is not None and not isinstance(result, dict):
             self.send(reply_to, _readable(result, *reply_to.ops, node.config.id))
         elif isinstance(result, BatchReply):
-            # The version lets a client notice that its map is old.
-            fields = {"batch": result.to_wire(), "map_version": node.map.map_version}
+            fields: ColumnarReply = {"batch": result.to_wire(), "map_version": node.map.map_version}
             if request.epoch is None:
                 fields["node"] = node.config.id
             self.send(reply_to, fields)
@@ -364,8 +366,8 @@ class Requests:
             code = result.code if isinstance(result, BusKVError) and "cold" not in result.detail else ""
             node.tracer.end(request.span, code)
 
-    def send(self, to: ReplyTo, result: dict[str, Any] | bytes | BusKVError) -> None:
-        """Encode a reply and queue it for the end of the turn. The gateway's replies pass here too."""
+    def send(self, to: ReplyTo, result: AnyReply | bytes | BusKVError) -> None:
+        """Encode a reply and queue it for the end of the turn. The replies to all verbs pass here too."""
         node = self._node
         body = self._encode(to, result) if isinstance(result, dict) else result
         failure = body if isinstance(body, BusKVError) else None
@@ -380,7 +382,7 @@ class Requests:
         if to.span is not None:
             node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
 
-    def _encode(self, to: ReplyTo, result: dict[str, Any]) -> bytes | BusKVError:
+    def _encode(self, to: ReplyTo, result: AnyReply) -> bytes | BusKVError:
         room = self._node.payload.own_bytes - b.HEADERS_BYTES
         room -= 0 if to.index is None else REPLY_OVERHEAD_BYTES
         if body := encode_fitting(to.codec, result, room):
@@ -452,7 +454,7 @@ class Requests:
 # ---- validation ----
 
 
-def _decode(body: bytes, is_columnar: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+def _decode(body: bytes, is_columnar: Callable[[dict[str, object]], bool]) -> dict[str, Any]:
     """Decode a message. The columnar form skips the pass that converts text to bytes."""
     if codec_of(body) is Codec.CBOR:
         fields = decode_cbor(body)
@@ -461,7 +463,7 @@ def _decode(body: bytes, is_columnar: Callable[[dict[str, Any]], bool]) -> dict[
     return decode_body(body)[1]
 
 
-def _are_batches(fields: dict[str, Any]) -> bool:
+def _are_batches(fields: dict[str, object]) -> bool:
     requests = fields.get("requests")
     return type(requests) is list and all(type(r) is dict and "batch" in r for r in requests)
 
@@ -475,7 +477,7 @@ def _epoch_in(body: bytes) -> int:
     return epoch if type(epoch) is int else 0
 
 
-def _check_fields(fields: dict[str, Any], any_member: bool) -> None:
+def _check_fields(fields: dict[str, object], any_member: bool) -> None:
     unknown = [name for name in fields if name not in _FIELDS]
     if unknown:
         raise MalformedRequest(f"a shard request has no field {unknown[0]!r}")
@@ -546,15 +548,15 @@ def _tokens(batch: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> list[
     return [*map(prefix.__add__, batch.keys)]
 
 
-def strip_prefixes(result: Any) -> Any:
-    """Convert a page's tokens to keys, and its `next` token to a position. Other results pass unchanged."""
-    if isinstance(result, dict):
-        for item in (result, *result.get("items", ())):
-            if "key" in item:
-                item["key"] = key_in(item["key"])
-        if isinstance(result["next"], bytes):
-            result["next"] = result["next"][PREFIX_BYTES:]
-    return result
+def strip_prefixes(page: GroupReply) -> None:
+    """Convert a page's tokens to keys, and its `next` token to a position."""
+    if "versions" in page:
+        page["key"] = key_in(page["key"])
+    elif "next" in page and page["next"] is not None:
+        page["next"] = page["next"][PREFIX_BYTES:]
+    if "items" in page:
+        for item in page["items"]:
+            item["key"] = key_in(item["key"])
 
 
 # ---- spans ----
@@ -584,7 +586,7 @@ def _first_traced_shard(map: ShardMap, keyspace: str, request: Batch | ShardRequ
 # ---- encoding of replies ----
 
 
-def _readable(result: Any, batch: Batch, shards: list[str], node: str) -> Any:
+def _readable(result: BatchReply | BusKVError, batch: Batch, shards: list[str], node: str) -> BatchResults | BusKVError:
     """Return the reply to the form `ops`."""
     if isinstance(result, OutcomeUnknown):
         result.detail["request_id"] = f"{batch.client}:{batch.numbers[0]}"
@@ -593,32 +595,30 @@ def _readable(result: Any, batch: Batch, shards: list[str], node: str) -> Any:
     return {"results": [result_of(batch, result, i, shard, node) for i, shard in enumerate(shards)]}
 
 
-def encode_fitting(codec: Codec, result: dict[str, Any], bytes_max: int) -> bytes | None:
+def encode_fitting(codec: Codec, result: AnyReply, bytes_max: int) -> bytes | None:
     """Encode a reply in at most `bytes_max` bytes, or return None if that is impossible.
 
     Pages are shortened, and values are dropped from a batch, both in `result` itself. The results of writes stay.
     """
     while len(body := encode_body(codec, result)) > bytes_max:
-        items, versions = result.get("items", ()), result.get("versions", ())
-        if "cursor" in result and len(items) > 1:
-            half = len(items) // 2
-            result |= {"items": items[:half], "cursor": cursor_at(items[half]["key"])}
-        elif len(versions) > 1:
-            kept = versions[: len(versions) // 2]
-            epoch, seq = kept[-1]["version"]
-            result |= {"versions": kept, "cursor": f"{epoch}.{seq}"}
-        elif not _drop_large_values(result.get("results", []), codec):
+        assert isinstance(result, dict)  # without this, mypy does not narrow a union of aliases
+        if "items" in result:
+            half = len(result["items"]) // 2
+            if "cursor" not in result or not half:
+                return None
+            result["items"], result["cursor"] = result["items"][:half], cursor_at(result["items"][half]["key"])
+        elif "versions" in result and len(result["versions"]) > 1:
+            del result["versions"][len(result["versions"]) // 2 :]
+            result["cursor"] = "{}.{}".format(*result["versions"][-1]["version"])
+        elif "results" not in result or not _drop_large_values(result["results"], codec):
             return None
     return body
 
 
-def _drop_large_values(results: list[dict[str, Any]], codec: Codec) -> bool:
+def _drop_large_values(results: list[OperationOutcome], codec: Codec) -> bool:
     """Drop the second half of a batch's largest values. Return whether there were any. A get repeats its key too."""
-    sizes = [
-        (len(r.get("key", b"")) + len(r.get("value") or b""), i)
-        for i, r in enumerate(results)
-        if "key" in r or r.get("value") is not None
-    ]
+    valued = {i: r for i, r in enumerate(results) if "code" not in r and ("key" in r or r.get("value") is not None)}
+    sizes = [(len(r.get("key", b"")) + len(r.get("value") or b""), i) for i, r in valued.items()]
     if not sizes:
         return False
     hint = "ask for it alone" if codec is Codec.CBOR else "ask for it alone, or in CBOR"
@@ -627,6 +627,5 @@ def _drop_large_values(results: list[dict[str, Any]], codec: Codec) -> bool:
     large = [i for size, i in sizes if 2 * size >= largest]
     for i in large[len(large) // 2 :]:
         # Only a get may fail. An incr was applied, so its result stays, without the value.
-        is_get = "key" in results[i]
-        results[i] = failure.to_body() if is_get else {**results[i], "value": None}
+        results[i] = failure.to_body() if "key" in valued[i] else {**valued[i], "value": None}
     return True

@@ -6,7 +6,7 @@ than the subject says.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import structs
 
@@ -40,7 +40,7 @@ class Scope(NamedTuple):
             raise MalformedRequest(f"a subject must end with <keyspace> or <keyspace>.{READ_ONLY}")
         return cls(keyspace, is_read_only=bool(rest))
 
-    def set_keyspace(self, fields: dict[str, Any]) -> None:
+    def set_keyspace(self, fields: dict[str, object]) -> None:
         """Write the keyspace into a body that is not parsed yet. Raises Forbidden if the body names another (K1)."""
         self._check_keyspaces([fields.setdefault("keyspace", self.keyspace)])
         for items in (fields.get("ops"), fields.get("reads")):

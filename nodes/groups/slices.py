@@ -17,7 +17,7 @@ from bus_kv.protocol.codec import Codec, encode_body
 from bus_kv.protocol.requests import SliceRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from nodes.context import Context
     from nodes.groups.transport import Transport
@@ -32,7 +32,7 @@ class Slices:
         """The requests for a slice that another node has."""
         self._last_id = 0
 
-    def offer(self, codec: Codec, reply: dict[str, Any], what: str, **detail: Any) -> bytes | ValueTooLarge:
+    def offer(self, codec: Codec, reply: Mapping[str, object], what: str, **detail: Any) -> bytes | ValueTooLarge:
         """Encode a reply that was too large, if it fits with its values in base64. Otherwise offer its first slice."""
         body = encode_body(codec, reply)
         if codec is Codec.JSON:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from bus_kv.errors import ConsistencyNotMet, OutcomeUnknown
+from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown
 from bus_kv.protocol.batch import APPLIED, Batch, BatchReply
 
 if TYPE_CHECKING:
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Span
     from bus_kv.protocol.codec import Codec
+    from bus_kv.protocol.replies import GroupReply
     from bus_kv.protocol.requests import ShardRequest
 
 
@@ -97,8 +98,7 @@ class Request(Struct):
         """Whether this is a batch of gets, or a query."""
         return self.batch.is_read
 
-    def respond(self, result: Any) -> None:
-        """End the request with a BatchReply, the fields of a query's result, or a BusKVError."""
+    def respond(self, result: BatchReply | GroupReply | BusKVError) -> None:
         if self.is_answered:
             assert self.timer, "only a query that has timed out gets a second result"
             return

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache, partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import Export, ExportChunk, Failed, HistoryOf, Unread
 from bus_kv.core.timers import NEVER_NS
@@ -21,11 +21,12 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import VersionRow
     from bus_kv.errors import BusKVError
+    from bus_kv.protocol.replies import CountPage, ExportPage, HistoryItem, HistoryPage, ScanItem, ScanPage
     from bus_kv.protocol.requests import HistoryRequest, ScanRequest
     from nodes.kv.index import Head, Leaf
     from nodes.kv.store import Store
 
-    Respond = Callable[[dict[str, Any] | BusKVError], None]
+    OnPage = Callable[[ScanPage | CountPage | BusKVError], None]
 
 EXAMINED_MAX = 30_000
 """Keys and leaves that one page examines. This blocks the event loop for about 20 ms."""
@@ -40,11 +41,11 @@ class Scans:
         self._store, self._clock = store, clock
         self._exports = 0
 
-    def scan(self, request: ScanRequest, respond: Respond, deadline_ns: int = NEVER_NS) -> None:
-        """Reply with a page, {"items", "next"}, or for `count_only` with {"count", "next"}.
+    def scan(self, request: ScanRequest, respond: OnPage, deadline_ns: int = NEVER_NS) -> None:
+        """Reply with a page of items, or with their count.
 
-        "next" is the lowest key of the next page or, in reverse, its exclusive upper bound. A page that has examined
-        many keys in vain may be short or empty. There is no reply if the deadline passes during a wait.
+        A page that has examined many keys in vain may be short or empty. There is no reply if the deadline passes
+        during a wait.
         """
         store, end = self._store, request.end or ALL_TOKENS[1]
         if len(store.indexer.waiting) + len(store.loader.misses) > store.knobs.calls_max:
@@ -58,7 +59,7 @@ class Scans:
         self,
         request: ScanRequest,
         end: bytes,
-        respond: Respond,
+        respond: OnPage,
         deadline_ns: int,
         range_changes: int,
         failure: str | None = None,
@@ -69,19 +70,20 @@ class Scans:
             return respond(store.unavailable(failure or "a shard was moved or deleted"))
         if request.count_only:
             return respond(self._count(request, end))
-        page = self._page(request, end)
-        unread = [] if request.keys_only else [item for item in page["items"] if type(item["value"]) is Unread]
+        unread: dict[bytes, int] = {}
+        page = self._page(request, end, unread)
         if not unread:
             return respond(page)
         store.cache_misses += len(unread)
         # The second time, cached values are loaded too, so that no eviction can make the page wait again.
-        lengths = {item["key"]: len(item["value"]) for item in (page["items"] if is_resumed else unread)}
+        lengths = {item["key"]: len(item["value"]) for item in page["items"] if is_resumed} | unread
         resume = partial(self._serve, request, end, respond, deadline_ns, range_changes, is_resumed=True)
         return store.loader.load_records([], lengths, resume, lambda: self._clock() < deadline_ns)
 
-    def _page(self, request: ScanRequest, end: bytes) -> dict[str, Any]:
+    def _page(self, request: ScanRequest, end: bytes, unread: dict[bytes, int]) -> ScanPage:
+        """A value that memory lacks stays empty, and `unread` gets its length."""
         store, table, reverse, keys_only = self._store, self._store.table, request.reverse, request.keys_only
-        items: list[dict[str, Any]] = []
+        items: list[ScanItem] = []
         room, examined = store.sizes.page, 0
         for low, high, leaf in table.index().leaves(request.start, end, reverse):
             if examined > EXAMINED_MAX:
@@ -95,15 +97,19 @@ class Scans:
                 room -= len(key) + ITEM_BYTES + (0 if keys_only else len(value))
                 if items and (len(items) == request.limit or room < 0):
                     return {"items": items, "next": items[-1]["key"] if reverse else key}
-                item: dict[str, Any] = {"key": key, "value": value, "version": [epoch, seq]}
+                item: ScanItem = {"key": key, "value": b"", "version": [epoch, seq]}
                 if keys_only:
                     del item["value"]
+                elif isinstance(value, Unread):
+                    unread[key] = len(value)
+                else:
+                    item["value"] = value
                 if expires_at is not None:
                     item["expires_at"] = expires_at
                 items.append(item)
         return {"items": items, "next": None}
 
-    def _count(self, request: ScanRequest, end: bytes) -> dict[str, Any]:
+    def _count(self, request: ScanRequest, end: bytes) -> CountPage:
         store, count, examined = self._store, 0, 0
         expired_until_ms = store.expired_until_ms
         for low, high, leaf in store.table.index().leaves(request.start, end, request.reverse):
@@ -117,8 +123,8 @@ class Scans:
                 examined += cost
         return {"count": count, "next": None}
 
-    def export(self, request: ScanRequest, respond: Respond) -> None:
-        """Reply with {"rows", "after", "next"}: a chunk of `Export`, and the version at which the next one begins.
+    def export(self, request: ScanRequest, respond: Callable[[ExportPage | BusKVError], None]) -> None:
+        """Reply with a chunk of `Export`, and the version at which the next one begins.
 
         The chunks together have each record with a version in the request's span, unless it is replaced meanwhile.
         """
@@ -143,8 +149,8 @@ class Scans:
             return store.query_disk(query, on_chunk)
         return store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
 
-    def history(self, request: HistoryRequest, respond: Respond) -> None:
-        """Reply with a key's versions, newest first: {"key", "versions", "next"}. The next page starts below "next"."""
+    def history(self, request: HistoryRequest, respond: Callable[[HistoryPage | BusKVError], None]) -> None:
+        """Reply with a key's versions, newest first."""
         store, size = self._store, self._store.sizes.page
         store.operations += 1
         store.key_sample.add([request.key])
@@ -173,10 +179,10 @@ def _common_prefix(start: bytes, end: bytes | None) -> bytes:
     return bytes([low for low, _ in takewhile(lambda pair: pair[0] == pair[1], zip(start, last, strict=False))])
 
 
-def _history_page(request: HistoryRequest, page_bytes: int, rows: list[VersionRow]) -> dict[str, Any]:
+def _history_page(request: HistoryRequest, page_bytes: int, rows: list[VersionRow]) -> HistoryPage:
     """Build a page from as many rows as fit, but at least one."""
     value_bytes = sum([len(row[3] or b"") for row in rows])
-    versions: list[dict[str, Any]] = []
+    versions: list[HistoryItem] = []
     room = page_bytes
     for epoch, seq, op, value, time_ms, client, number in rows:
         room -= len(value or b"") + VERSION_BYTES

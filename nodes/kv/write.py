@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from bus_kv.core.disk import Unread
-from bus_kv.errors import BusKVError, MalformedRequest, OutcomeUnknown, Overloaded, PreconditionFailed, from_body
+from bus_kv.errors import (
+    BusKVError,
+    ErrorBody,
+    MalformedRequest,
+    OutcomeUnknown,
+    Overloaded,
+    PreconditionFailed,
+    from_body,
+)
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, RESULT_BYTES, RESULT_VALUE_BYTES, Batch, BatchReply, operation_bytes
@@ -99,7 +107,7 @@ class Evaluator:
         """The outcomes for the log. The attributes below are the columns of the reply."""
         self.outcomes = bytearray(count)
         self.epochs, self.seqs = [self.epoch] * count, [0] * count
-        self.failures: dict[int, dict[str, Any]] = {}
+        self.failures: dict[int, ErrorBody] = {}
         self.found: dict[int, Known] = {}
         self.returned: dict[int, bytes] = {}
         """Values that commands and transaction steps return."""

@@ -107,7 +107,7 @@ class _Request:
 
     def take(self, body: bytes | None) -> None:
         """Record the reply to one copy. None means "no responders"."""
-        reply = ShardUnavailable("no responders").to_body()
+        reply: dict[str, Any] = {**ShardUnavailable("no responders").to_body()}
         if body is not None:
             _, reply = decode_body(body)
         results = reply.get("results", [reply])

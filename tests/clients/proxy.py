@@ -67,7 +67,7 @@ class Proxy:
         if isinstance(fault, str) and fault in CODES:
             fault = {"code": fault}
         if isinstance(fault, dict) and "index" not in fault:
-            fields = CODES[fault["code"]]("injected").to_body() | fault
+            fields: dict[str, Any] = {**CODES[fault["code"]]("injected").to_body(), **fault}
             if "requests" in decode(request.data):  # the Python client talks to the primary
                 fields = {"places": [0], "answers": [fields]}
             return await self._client.publish(request.reply, encode(fields, codec))

@@ -61,7 +61,7 @@ class Runner:
             async with asyncio.timeout(call.get("cancel_after_ms", 10**9) / 1000):
                 return await (self.connect if call["call"] == "connect" else self.execute)(call)
         except bus_kv.BusKVError as error:
-            return failure(error.to_body())
+            return failure({**error.to_body()})
         except TimeoutError:  # a cancelled task gets no error from the client
             return {"error": "OUTCOME_UNKNOWN"}
 

@@ -24,6 +24,8 @@ from tests.simulation.stage import Stage
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.protocol.replies import ScanItem
+
 
 OLD = {"keyspace": "k", "key": "pz", "value": "old", "request_id": "someone:1"}
 DELETE_PREFIX = {"keyspace": "k", "ops": [{"op": "delete_prefix", "prefix": "p"}], "request_id": "e:1"}
@@ -106,9 +108,11 @@ def test_a_delete_prefix_ends_in_the_group_whose_keys_were_deleted_meanwhile(mon
     """If it went on to the next group, a repeat after a move could visit a third one and delete newer keys."""
     stage, honest = stage_with("g2"), replica.delete_prefix_batch
     stage.request("put", **OLD)
-    gone = {"key": stage.cluster.token_of(b"pa", "k")}
+    gone: ScanItem = {"key": stage.cluster.token_of(b"pa", "k"), "version": [1, 1]}
     monkeypatch.setattr(
-        replica, "delete_prefix_batch", lambda query, page: honest(query, {**page, "items": page["items"] or [gone]})
+        replica,
+        "delete_prefix_batch",
+        lambda query, page: honest(query, {"items": page["items"] or [gone], "next": page["next"]}),
     )
     (result,) = stage.request("batch", **DELETE_PREFIX)["results"]
     assert (result["deleted"], result["more"], value(stage)) == (0, True, b"old")

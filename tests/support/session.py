@@ -63,7 +63,7 @@ class Client:
         self.published += [effect for effect in effects if isinstance(effect, Publish)]
         return requests_in(effects)
 
-    def reply(self, request: Sent, fields: dict[str, Any] | None) -> None:
+    def reply(self, request: Sent, fields: Any) -> None:
         response = fields if request.position is None else {"places": [request.position], "answers": [fields]}
         body = None if fields is None else encode_cbor(response)
         self.session.step(Responded(request.correlation, body), self.now_ns)

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.errors import ErrorBody
 from bus_kv.protocol.codec import to_json
 from bus_kv.protocol.ranges import HASH_BYTES
 
@@ -54,12 +55,12 @@ class Output:
         if not self.as_json:
             print_table(columns, rows)
 
-    def failure(self, body: dict[str, Any]) -> None:
+    def failure(self, body: ErrorBody) -> None:
         """Print an error: JSON to stdout, or `bus-kv: CODE: message` to stderr."""
         if self.as_json:
             self.document(body)
         else:
-            message = " ".join(str(body["message"]).split())
+            message = " ".join(body["message"].split())
             self.warning(f"{body['code']}: {message}")
 
 

@@ -338,6 +338,7 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
         await until(is_deleted)
         with pytest.raises(CursorTooOld, match="oplog reaches back only to") as too_old:
             await take(old, 1)
+        assert last.time_ms is not None
         assert too_old.value.detail["since"] >= last.time_ms
         after_gap = db.watch(since=too_old.value.cursor)
         assert (await take(after_gap, 1))[0].key == b"later"

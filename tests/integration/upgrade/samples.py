@@ -210,10 +210,7 @@ def _positional() -> dict[str, Sample]:
         "cursor": Sample(cursor.encode().encode(), lambda text: Cursor.decode(text.decode()), cursor),
         "layout": Sample(layout.encode(), decode_layout, layout),
         "batch reply": Sample(
-            encode_cbor(reply.to_wire()),
-            lambda body: b.decode_batch_reply(b.check_reply(decode_cbor(body), 3)),
-            reply,
-            decode_cbor,
+            encode_cbor(reply.to_wire()), lambda body: b.decode_batch_reply(decode_cbor(body), 3), reply, decode_cbor
         ),
     }
 

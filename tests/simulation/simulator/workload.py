@@ -525,7 +525,8 @@ class Workload:
         call.returned_ns = self._world.now_ns
         match outcome:
             case ConsistencyNotMet() if call.is_write:
-                call.outcome, call.version = Outcome.DONE, tuple(outcome.detail["version"])
+                epoch, seq = outcome.detail["version"]
+                call.outcome, call.version = Outcome.DONE, (epoch, seq)
             case PreconditionFailed():
                 # An atomic batch may have failed because of another operation.
                 is_own = not call.is_atomic and (call.if_absent or call.if_version)

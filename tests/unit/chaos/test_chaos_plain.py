@@ -60,7 +60,7 @@ def haste(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plain, "_PAUSE_S", (0.001, 0.002))
 
 
-async def send(monkeypatch: pytest.MonkeyPatch, *script: dict[str, Any] | None) -> tuple[Call, Bus]:
+async def send(monkeypatch: pytest.MonkeyPatch, *script: Any) -> tuple[Call, Bus]:
     bus = Bus([*script])
     monkeypatch.setattr(plain, "NatsBus", lambda _: bus)
     call = Call("plain", Kind.DELETE, b"k", 0)

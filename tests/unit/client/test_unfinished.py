@@ -42,7 +42,7 @@ def done(client: Client, asked: Sent) -> None:
     client.reply(asked, {"batch": BatchReply(bytes([b.REPLACED]) * count, 3, 5).to_wire()})
 
 
-def refused(client: Client, asked: Sent, failure: dict[str, Any]) -> None:
+def refused(client: Client, asked: Sent, failure: Any) -> None:
     count = len(batch_of(asked))
     reply = BatchReply(bytes(count), 3, [0] * count, failures=dict.fromkeys(range(count), failure))
     client.reply(asked, {"batch": reply.to_wire()})

@@ -16,7 +16,8 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor, encode_json
-from bus_kv.protocol.requests import DataRequest, result_of
+from bus_kv.protocol.replies import result_of
+from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.verbs import parse_request
 from bus_kv.routing.router import GATHER_NS_MAX
 from bus_kv.subjects import is_id

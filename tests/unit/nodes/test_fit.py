@@ -12,12 +12,13 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import Codec, encode_cbor
+from bus_kv.protocol.replies import BatchResults
 from nodes.groups.requests import encode_fitting
 from nodes.groups.transport import KEPT_NS, Transport
 from nodes.kv.read import read_reply
 
 
-def batch(*sizes: int) -> dict[str, Any]:
+def batch(*sizes: int) -> BatchResults:
     return {"results": [{"key": b"k", "value": bytes(size)} for size in sizes]}
 
 
@@ -41,7 +42,7 @@ def test_results_of_writes_are_never_dropped() -> None:
 
 def test_gets_of_long_keys_do_not_fail_the_writes_of_their_batch() -> None:
     """A reply repeats the key of a get. VALUE_TOO_LARGE for the whole batch would deny that the write was applied."""
-    results = [{"version": [1, 1]}, *[{"key": bytes(1000), "found": False} for _ in range(3)]]
+    results: list[Any] = [{"version": [1, 1]}, *[{"key": bytes(1000), "found": False} for _ in range(3)]]
     body = encode_fitting(Codec.JSON, {"results": results}, 7000)
     assert body is not None
     write, *gets = json.loads(body)["results"]

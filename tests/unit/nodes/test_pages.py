@@ -45,7 +45,9 @@ def test_a_reverse_scan_over_a_lost_range_is_refused() -> None:
         add_prefixes(request, "default", map.keyspaces)
         replica.submit(request)
         trio.settle()
-        return strip_prefixes(answers.pop())
+        if not isinstance(answers[-1], WrongShard):
+            strip_prefixes(answers[-1])
+        return answers.pop()
 
     assert isinstance(scan(None), WrongShard)
     assert [item["key"] for item in scan(b"m")["items"]] == [b"a"]

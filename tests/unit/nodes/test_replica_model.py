@@ -247,7 +247,9 @@ class ReplicaMachine(RuleBasedStateMachine):
         def on_reply(reply: Any) -> None:
             may_fail = stale or losses != self.losses
             if not (may_fail and isinstance(reply, WrongShard | ShardUnavailable)):
-                deliver(request, strip_prefixes(reply))
+                if not isinstance(reply, BusKVError | b.BatchReply):
+                    strip_prefixes(reply)
+                deliver(request, reply)
 
         request.on_reply = calling(on_reply)
         add_prefixes(request, "default", {"default": KEYSPACE})

@@ -242,7 +242,7 @@ def test_a_reply_round_trips(outcomes: bytes, first: int | None, with_read: bool
         {count - 1: {"code": "CONFLICT"}},
         (1, 2, 3) if with_read else None,
     )
-    again = decode_batch_reply(decode_cbor(encode_cbor(reply.to_wire())))
+    again = decode_batch_reply(decode_cbor(encode_cbor(reply.to_wire())), len(reply.outcomes))
     assert [again.version(i) for i in range(count)] == [reply.version(i) for i in range(count)]
     assert (again.outcomes, again.expires_at) == (outcomes, reply.expires_at)
     assert again.failures == reply.failures
