@@ -20,11 +20,13 @@ from bus_kv.errors import BusKVError, Conflict, CursorTooOld, OutcomeUnknown, Pr
 if TYPE_CHECKING:
     from bus_kv.blocking import BlockingTransaction, BlockingWatch, DistributedKVDB
     from bus_kv.client.client import Client, connect
-    from bus_kv.client.results import ClusterStats, Count, Entry, PastVersion, ReadState, Receipt, Rows
+    from bus_kv.client.results import Count, Entry, PastVersion, ReadState, Receipt, Rows
     from bus_kv.client.transactions import Transaction
     from bus_kv.client.watch import Change, Watch
     from bus_kv.local.cluster import BlockingCluster, LocalCluster
     from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.public_map import PublicMap
+    from bus_kv.protocol.status import ClusterStats, Health
     from bus_kv.runtime.connection import ConnectOptions
 
 __version__ = "0.3.0.dev0"
@@ -43,10 +45,12 @@ __all__ = [
     "CursorTooOld",
     "DistributedKVDB",
     "Entry",
+    "Health",
     "LocalCluster",
     "OutcomeUnknown",
     "PastVersion",
     "PreconditionFailed",
+    "PublicMap",
     "ReadState",
     "Receipt",
     "Rows",
@@ -65,13 +69,15 @@ if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
         "BlockingWatch": "bus_kv.blocking",
         "Change": "bus_kv.client.watch",
         "Client": "bus_kv.client.client",
-        "ClusterStats": "bus_kv.client.results",
+        "ClusterStats": "bus_kv.protocol.status",
         "ConnectOptions": "bus_kv.runtime.connection",
         "Count": "bus_kv.client.results",
         "DistributedKVDB": "bus_kv.blocking",
         "Entry": "bus_kv.client.results",
+        "Health": "bus_kv.protocol.status",
         "LocalCluster": "bus_kv.local.cluster",
         "PastVersion": "bus_kv.client.results",
+        "PublicMap": "bus_kv.protocol.public_map",
         "ReadState": "bus_kv.client.results",
         "Receipt": "bus_kv.client.results",
         "Rows": "bus_kv.client.results",

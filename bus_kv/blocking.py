@@ -18,8 +18,6 @@ from bus_kv.client.transactions import Transaction
 from bus_kv.client.watch import Watch
 from bus_kv.errors import NodeUnknown, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.local.cluster import LocalCluster
-from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from bus_kv.runtime.background import Background, Blocking, blocking
@@ -276,7 +274,7 @@ class DistributedKVDB:
 
     async def _shard_of(self, key: Text) -> str:
         await self._ensure_shard()
-        return shard_of(as_key(key), "default", from_public(shaped(await self._db.map(), PublicMap))).id
+        return shard_of(as_key(key), "default", from_public(await self._db.map())).id
 
     def promote_replica_to_primary(self, shard_id: str, node_id: str | None = None) -> None:
         """Make a member the primary of a shard's group. The default is the member with the newest data."""
@@ -327,7 +325,7 @@ class DistributedKVDB:
         return self._live.run(self._is_silent(node_id))
 
     async def _is_silent(self, node: str) -> bool:
-        known = [n["id"] for n in (await self._db.map())["nodes"]]
+        known = [n.id for n in (await self._db.map()).nodes]
         if node not in known:
             raise NodeUnknown(f"there is no node {node!r}; there are {', '.join(known)}")
         try:

@@ -89,7 +89,7 @@ class _Shared:
             cluster.resume(name)
         with suppress(bus_kv.BusKVError):
             if cluster.pids == self._pids and not cluster.obituaries() and self._settings() == self._first_settings:
-                for name in self._db.map()["keyspaces"].keys() - {"default"}:
+                for name in self._db.map().keyspaces.keys() - {"default"}:
                     self._db.delete_keyspace(name, force=True)
                 # The keyspace `default` cannot be deleted, but it can be replaced.
                 self._db.wait(_replace_default(cluster))
@@ -100,7 +100,7 @@ class _Shared:
 
     def _settings(self) -> object:
         map = self._db.map()
-        return map.get("settings"), map["keyspaces"]["default"], map["nodes"]
+        return map.settings, map.keyspaces["default"], map.nodes
 
 
 async def _replace_default(cluster: bus_kv.BlockingCluster) -> None:

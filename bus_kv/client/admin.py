@@ -10,12 +10,21 @@ import asyncio
 import secrets
 import time
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from bus_kv.client.arguments import as_bytes, as_key, as_many, check_scope
-from bus_kv.client.results import ClusterStats, StagedKeyspace
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.public_map import (
+    CreatedKeyspace,
+    DeletedKeyspace,
+    DeletedShard,
+    PublicMap,
+    PublicShard,
+    ServedGroup,
+)
 from bus_kv.protocol.shard_map import STAGED_PREFIX, majority
+from bus_kv.protocol.status import ClusterStats, Health
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -39,35 +48,32 @@ class Administration:
     @abstractmethod
     async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]: ...
 
-    async def health(self) -> dict[str, Any]:
-        """Return one node's view of the cluster's health.
-
-        `status` is "ok", or "degraded" with `reasons`. `serving` says whether every shard accepts reads and writes.
-        """
-        health = await self.call("health", {})
-        if self.sizes.value > health["value_bytes_max"]:  # no node can know this
-            health["status"] = "degraded"
-            health["reasons"].append(
+    async def health(self) -> Health:
+        """Return one node's view of the cluster's health."""
+        health = shaped(await self.call("health", {}), Health)
+        if self.sizes.value > health.value_bytes_max:  # no node can know this
+            health.status = "degraded"
+            health.reasons.append(
                 f"max_payload of this client is {self.sizes.max_payload} bytes, but the nodes accept "
-                f"values only up to {health['value_bytes_max']} bytes"
+                f"values only up to {health.value_bytes_max} bytes"
             )
         return health
 
-    async def stats(self) -> dict[str, Any]:
+    async def stats(self) -> ClusterStats:
         """Return cluster totals and the latest report of every node, group and shard."""
-        return await self.call("stats", {})
+        return shaped(await self.call("stats", {}), ClusterStats)
 
     async def get_cluster_stats(self) -> ClusterStats:
-        """Return a typed summary of `stats`."""
-        return ClusterStats.from_wire(await self.stats())
+        """Return the same as `stats`."""
+        return await self.stats()
 
     async def is_cluster_healthy(self) -> bool:
         """Return whether `health` reports the status "ok": every shard is served, and no replica is missing."""
-        return bool((await self.health())["status"] == "ok")
+        return (await self.health()).status == "ok"
 
-    async def map(self) -> dict[str, Any]:
-        """Return the current shard map from the store."""
-        return await self.call("map", {})
+    async def map(self, *, cached: bool = False) -> PublicMap:
+        """Return the current shard map from the store or, if `cached`, a node's copy, which may be outdated."""
+        return shaped(await self.call("map", {"cached": True} if cached else {}), PublicMap)
 
     async def create_keyspace(
         self,
@@ -80,8 +86,8 @@ class Administration:
         shards: int | None = None,
         group: str | None = None,
         min_copies: int | None = None,
-    ) -> dict[str, Any]:
-        """Create a keyspace. Return its settings and shards once they are served.
+    ) -> CreatedKeyspace:
+        """Create a keyspace. Return its settings and the ids of its `shards` once they are served.
 
         It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
         spread evenly over `shards` shards and scans are not in key order. The shards are spread over the groups
@@ -98,14 +104,15 @@ class Administration:
             "group": group,
             "min_copies": min_copies,
         }
-        return await self.admin("create_keyspace", fields | {k: v for k, v in given.items() if v is not None})
+        reply = await self.admin("create_keyspace", fields | {k: v for k, v in given.items() if v is not None})
+        return shaped(reply, CreatedKeyspace)
 
-    async def delete_keyspace(self, keyspace: str, *, force: bool = False) -> dict[str, Any]:
+    async def delete_keyspace(self, keyspace: str, *, force: bool = False) -> DeletedKeyspace:
         """Delete a keyspace and its shards. Raises PreconditionFailed if it has keys and `force` is not set.
 
-        `keys` in the reply is the number of deleted keys, or None if a shard was unavailable.
+        `keys` in the result is the number of deleted keys, or None if a shard was unavailable.
         """
-        return await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force})
+        return shaped(await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force}), DeletedKeyspace)
 
     async def stage_keyspace(
         self,
@@ -153,10 +160,6 @@ class Administration:
         fields = {"keyspaces": [*as_many(staged, "staged")], "replace": replaces}
         return [*(await _repeated(self, "reveal_keyspaces", fields))["keyspaces"]]
 
-    async def staged_keyspaces(self) -> list[StagedKeyspace]:
-        """Return the keyspaces of the restores that are running or have died."""
-        return staged_in(await self.map())
-
     async def create_shard(
         self,
         shard: str,
@@ -165,8 +168,8 @@ class Administration:
         end: Text | None = None,
         keyspace: str = "default",
         group: str | None = None,
-    ) -> dict[str, Any]:
-        """Create a shard for [start, end). Return it once it is served. Raises PreconditionFailed on an overlap.
+    ) -> ServedGroup:
+        """Create a shard for [start, end). Return its group once it serves. Raises PreconditionFailed on an overlap.
 
         With policy "hash", omit the bounds: the shard gets the unowned hashes. It joins the group of its left
         neighbour unless `group` is given. An unused group id creates a group.
@@ -177,46 +180,27 @@ class Administration:
             fields["end"] = as_bytes(end, "end")
         if group is not None:
             fields["group"] = group
-        return await self.admin("create_shard", fields)
+        return shaped(await self.admin("create_shard", fields), ServedGroup)
 
-    async def delete_shard(self, shard: str, *, force: bool = False) -> dict[str, Any]:
-        """Delete a shard, leaving its range unowned. Raises PreconditionFailed if it has keys and `force` is not
-        set.
+    async def delete_shard(self, shard: str, *, force: bool = False) -> DeletedShard:
+        """Delete a shard, leaving its range unowned. `force` and the result's `keys` are as in `delete_keyspace`."""
+        return shaped(await self.admin("delete_shard", {"shard": shard, "force": force}), DeletedShard)
 
-        `keys` in the reply is the number of deleted keys, or None if the shard was unavailable.
-        """
-        return await self.admin("delete_shard", {"shard": shard, "force": force})
-
-    async def move_shard(self, shard: str, group: str) -> dict[str, Any]:
+    async def move_shard(self, shard: str, group: str) -> PublicShard:
         """Move a shard to another group and return it. An unused group id creates a group on the same nodes.
 
         The shard stays in service. The call has no timeout, because data may have to be copied, and the move
         continues if the caller stops waiting. Raises ShardUnavailable if an operator cancels the move.
         """
         await self.admin("move", {"shard": shard, "group": group})
-        current = await with_group(self, shard)
-        while current.get("taker") or current.get("to") == group:
+        while (current := (await self.map()).shard(shard)) and (current.taker or current.to == group):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-            current = await with_group(self, shard)
-        if current.get("group") != group:
+        if current is None or current.group != group:
             raise ShardUnavailable(
                 f"shard {shard} has not moved to group {group}: the move was cancelled or "
                 "superseded; see `bus-kv shards list`, and move it again"
             )
         return current
-
-
-def staged_in(map: dict[str, Any]) -> list[StagedKeyspace]:
-    """Return the staged keyspaces in a reply to `map`."""
-    return [
-        StagedKeyspace(name, s["target"], max(time.time() - s["since_ms"] / 1000, 0), s["revealing"])
-        for name, s in map.get("staged", {}).items()
-    ]
-
-
-def visible_keyspaces(map: dict[str, Any]) -> list[str]:
-    """Return the keyspaces in a reply to `map`, without the staged ones."""
-    return [name for name in map["keyspaces"] if name not in map.get("staged", ())]
 
 
 async def _repeated(db: Administration, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -246,22 +230,21 @@ async def rebalance(db: Administration) -> dict[str, Any]:
     return first
 
 
-async def move(db: Administration, shard: str, source: str, target: str) -> dict[str, Any]:
-    """Move a replica of a group, or of a shard's group, to another node. Return the result of `with_group`.
+async def move(db: Administration, shard: str, source: str, target: str) -> None:
+    """Move a replica of a group, or of a shard's group, to another node.
 
     Raises ShardUnavailable if the coordinator abandons the move.
     """
     await db.admin("move", {"shard": shard, "from": source, "to": target})
-    current = await with_group(db, shard)
-    while current and (current.get("move") == [source, target] or current["state"] != "active"):
+    while group := (map := await db.map()).group_of(shard):
+        if group.move != (source, target) and (map.shard(shard) or group).state == "active":
+            break
         await asyncio.sleep(POLL_S)
-        current = await with_group(db, shard)
-    if target not in current.get("members", ()):
+    if group is None or target not in group.members:
         raise ShardUnavailable(
             f"{shard} has not moved: the move was cancelled, or node {target} is down or cannot "
             "take it; see `bus-kv status`, and move it again"
         )
-    return current
 
 
 async def merge(db: Administration, left: str, right: str) -> dict[str, Any]:
@@ -270,7 +253,7 @@ async def merge(db: Administration, left: str, right: str) -> dict[str, Any]:
     If their groups differ, the coordinator first moves the right shard. The move may outlast a request.
     """
     while True:
-        groups = {s["group"] for s in (await db.map())["shards"] if s["id"] in (left, right)}
+        groups = {s.group for s in (await db.map()).shards if s.id in (left, right)}
         is_moving = len(groups) > 1
         try:
             return await db.admin("merge", {"left": left, "right": right})
@@ -281,22 +264,22 @@ async def merge(db: Administration, left: str, right: str) -> dict[str, Any]:
 
 async def migrate(db: Administration, shard: str, node: str) -> None:
     """Make a node the primary of a shard's group. If it has no replica, first move the primary's replica there."""
-    current = await with_group(db, shard)
-    if current and node not in current["members"]:
-        await move(db, shard, current["primary"], node)
+    group = (await db.map()).group_of(shard)
+    if group and node not in group.members:
+        await move(db, shard, group.primary, node)
     await db.admin("transfer", {"shard": shard, "to": node})
 
 
-async def drained(db: Administration, node: str) -> dict[str, Any]:
-    """Wait until a draining node has no replicas. Raises PreconditionFailed if the drain is cancelled."""
+async def drained(db: Administration, node: str) -> str:
+    """Wait until a node is drained, and return its state. Raises PreconditionFailed if the drain is cancelled."""
     state = "draining"
     while state == "draining":
         await asyncio.sleep(POLL_S)
-        nodes = {known["id"]: known["state"] for known in (await db.map())["nodes"]}
+        nodes = {known.id: known.state for known in (await db.map()).nodes}
         state = nodes.get(node, "removed")
     if state not in ("drained", "removed"):
         raise PreconditionFailed(f"node {node} is {state} and no longer draining: drain it again")
-    return {"node": node, "state": state}
+    return state
 
 
 async def set_replication_factor(db: Administration, count: int) -> None:
@@ -305,31 +288,17 @@ async def set_replication_factor(db: Administration, count: int) -> None:
     await replicated(db)
 
 
-def min_copies_for(replication_factor: int, map: dict[str, Any]) -> int | None:
+def min_copies_for(replication_factor: int, map: PublicMap) -> int | None:
     """Return the `min_copies` that lets a keyspace from a larger cluster serve in this one; None if it needs none."""
-    nodes = max(len(map["nodes"]), 1)
+    nodes = max(len(map.nodes), 1)
     return nodes if nodes < majority(replication_factor) else None
 
 
 async def replicated(db: Administration) -> None:
     """Wait until each group of the default keyspace has its target size, or a member on every live node."""
-    map = await db.map()
-    while not _is_replicated(map):
+    while why_not_settled(await db.map(), "default"):  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
-        map = await db.map()
     await announced(db)
-
-
-def _is_replicated(map: dict[str, Any]) -> bool:
-    wanted = map["keyspaces"]["default"]["replication_factor"]
-    up = sum(node["state"] == "up" for node in map["nodes"])
-    shards = [shard for shard in map["shards"] if shard["keyspace"] == "default"]
-    group_ids = {shard["group"] for shard in shards}
-    return not any("to" in shard for shard in shards) and all(
-        group["state"] == "active" and not group["learners"] and min(wanted, up) <= len(group["members"]) <= wanted
-        for group in map["groups"]
-        if group["id"] in group_ids
-    )
 
 
 async def announced(db: Administration) -> None:
@@ -338,8 +307,33 @@ async def announced(db: Administration) -> None:
     await db.admin("check", {})
 
 
-async def with_group(db: Administration, id: str) -> dict[str, Any]:
-    """Return a shard merged with its group's fields, or the group with this id, or {} if there is neither."""
-    map = await db.map()
-    shard = next((s for s in map["shards"] if s["id"] == id), {"id": id, "group": id})
-    return next((group | shard for group in map["groups"] if group["id"] == shard["group"]), {})
+# ---- when a cluster is ready ----
+
+
+def why_not_settled(map: PublicMap, keyspace: str | None = None, nodes: int = 0) -> list[str]:
+    """Return the changes that the map has yet to complete, in one keyspace or in all.
+
+    A complete group has its replication factor, or as many members as `nodes` (default: the nodes that are up).
+    """
+    nodes = nodes or sum(node.state == "up" for node in map.nodes)
+    shards = [shard for shard in map.shards if keyspace in (None, shard.keyspace)]
+    reasons, ids = [], {shard.group for shard in shards}
+    for group in [group for group in map.groups if keyspace is None or group.id in ids]:
+        # A keyspace has its new replication factor before its groups do.
+        wanted = (map.keyspaces[keyspace] if keyspace else group).replication_factor
+        is_complete = min(wanted, nodes) <= len(group.members) <= wanted
+        if group.state != "active" or group.learners or group.move or not is_complete:
+            reasons.append(f"group {group.id} is {group.state} on {', '.join(group.members)}")
+    return reasons + [f"shard {s.id} is {s.change or 'moving'}" for s in shards if s.change or s.to][:1]
+
+
+def why_not_ready(health: Health, needs: Literal["membership", "service", "health"]) -> list[str]:
+    """Return what a node's reply leaves to wait for.
+
+    "membership" needs the node to be a full member of its groups, except of those that have stopped. "service" also
+    needs every group to serve. "health" needs a cluster without any problem, such as a wrong clock.
+    """
+    if needs == "health":
+        return health.reasons
+    reasons = [f"node {health.node}: {reason}" for reason in health.not_ready]
+    return reasons or (health.reasons if needs == "service" and not health.serving else [])

@@ -50,9 +50,8 @@ from bus_kv.errors import (
 from bus_kv.knobs import SCAN_LIMIT_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Sizes
-from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
+from bus_kv.protocol.codec import decode_body, encode_cbor
 from bus_kv.protocol.commands import INCR, TOUCH
-from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.router import shard_of
@@ -695,7 +694,7 @@ class Client(Administration):
     async def _known_map(self) -> ShardMap:
         if self._session.map is not None:
             return self._session.map
-        map = from_public(shaped(await self.map(), PublicMap))
+        map = from_public(await self.map())
         if self._session.map is None:
             self._session.on_map(map, self._clock.now_ns())
             self._driver.wake()

@@ -13,9 +13,9 @@ import time
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
-from bus_kv.client.admin import announced, replicated
+from bus_kv.client.admin import announced, replicated, why_not_ready
 from bus_kv.client.arguments import check_kind
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, MalformedRequest
@@ -23,7 +23,9 @@ from bus_kv.knobs import Knobs
 from bus_kv.local.nats_program import NatsServerError
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.shard_map import majority
+from bus_kv.protocol.status import Health
 from bus_kv.runtime.background import Background, Blocking, blocking
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.extra import missing_extra
@@ -231,13 +233,13 @@ class LocalCluster:
         self.children[id] = self._child(id)
 
         async def find_problem(db: Client) -> str:
-            up = [node["id"] for node in (await db.map())["nodes"] if node["state"] == "up"]
+            up = [node.id for node in (await db.map()).nodes if node.state == "up"]
             if id not in up:
                 return f"node {id} has not joined"
             if self._has_lowered_floor and len(up) >= self._majority:
                 await replicated(db)
-                for name, keyspace in (await db.map())["keyspaces"].items():
-                    if majority(keyspace["replication_factor"]) <= len(up):
+                for name, keyspace in (await db.map()).keyspaces.items():
+                    if majority(keyspace.replication_factor) <= len(up):
                         await db.admin("config", {"keyspace": name, "min_copies": 0})
                 self._has_lowered_floor = False
             await announced(db)
@@ -284,26 +286,26 @@ class LocalCluster:
         pids = {name: child.pid for name, child in self.children.items()}
         return pids if self._nats is None else {_NATS_NAME: self._nats.pid, **pids}
 
-    async def wait_healthy(self, deadline_s: float = HEALTHY_DEADLINE_S) -> dict[str, Any]:
+    async def wait_healthy(self, deadline_s: float = HEALTHY_DEADLINE_S) -> Health:
         """Wait until every node is running and reports itself healthy. Return the last health reply.
 
         Raises ClusterError with the reasons after `deadline_s`, or as soon as no node is running.
         """
-        health: dict[str, Any] = {}
+        replies: list[Health] = []
 
         async def find_problem(db: Client) -> str:
-            joined = {node["id"] for node in (await db.map())["nodes"]}
+            joined = {node.id for node in (await db.map()).nodes}
             for id in self.node_ids:
                 if self.children[id].is_running:
-                    health.update(await db.call("health", {}, node=id))
-                    if health["status"] != "ok" or id not in joined:
-                        return "; ".join(health["reasons"]) or f"node {id} has not joined"
+                    replies.append(shaped(await db.call("health", {}, node=id), Health))
+                    if (reasons := why_not_ready(replies[-1], "health")) or id not in joined:
+                        return "; ".join(reasons) or f"node {id} has not joined"
                 elif id in joined:  # a removed node is not in the map
                     return f"node {id} is not running"
             return ""
 
         await self._until_complete(find_problem, self.node_ids, deadline_s)
-        return health
+        return replies[-1]
 
     async def _until_complete(
         self, find_problem: Callable[[Client], Awaitable[str]], nodes: Sequence[str], deadline_s: float

@@ -27,6 +27,7 @@ from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.local.nats_program import get_nats_server
+from bus_kv.protocol.codec import unshaped
 from bus_kv.tools.bench.workloads import in_chunks
 from bus_kv.tools.cli.command import CommandFailed, in_thread, run, stop_on_sigterm
 from bus_kv.tools.cli.output import Output, print_table
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
 
     from bus_kv.client.client import Client
+    from bus_kv.protocol.public_map import PublicGroup, PublicShard
 
 EMOTICONS = range(0x1F600, 0x1F650)
 _TASKS = 256
@@ -249,7 +251,7 @@ async def _crash(demo: Demo) -> None:
 
 
 async def _primary(demo: Demo) -> str:
-    return str((await demo.db.map())["shards"][0]["primary"])
+    return (await demo.db.map()).shards[0].primary
 
 
 async def _write_once(demo: Demo, stream: _Stream, code_point: int, number: int) -> None:
@@ -334,8 +336,8 @@ async def _grow(demo: Demo) -> None:
         stop.set()
     slowest_s = max(stream.durations_s)
     say(f"  {stream.acknowledged:,} writes during the rebalance; the slowest took {slowest_s:.2f} s")
-    shards = (await demo.db.map())["shards"]
-    rows = [[s["id"], s["start"].decode(), s["group"], s["primary"], ", ".join(s["members"])] for s in shards]
+    shards = (await demo.db.map()).shards
+    rows = [[s.id, s.start.decode(), s.group, s.primary, ", ".join(s.members)] for s in shards]
     print_table(["shard", "first key", "group", "primary", "members"], rows)
 
 
@@ -344,21 +346,21 @@ async def _watch_growth(demo: Demo, node: str) -> None:
     started, printed = perf_counter(), ""
     while True:
         map = await demo.db.map()
-        layout = "; ".join(_group_text(group, map["shards"]) for group in map["groups"])
+        layout = "; ".join(_group_text(group, map.shards) for group in map.groups)
         if layout != printed:
             say(f"  {perf_counter() - started:5.2f} s  {layout}")
         printed = layout
-        held = [s for s in map["shards"] if node in s["members"]]
-        if held and not any(operations_in(map, {})):
-            led = [s["id"] for s in held if s["primary"] == node]
+        held = [s for s in map.shards if node in s.members]
+        if held and not any(operations_in(unshaped(map), {})):
+            led = [s.id for s in held if s.primary == node]
             return say(f"  {node} holds its share" + (f" and leads {', '.join(led)}" if led else ""))
         await asyncio.sleep(POLL_S)
 
 
-def _group_text(group: dict[str, Any], shards: list[dict[str, Any]]) -> str:
-    held = " ".join(s["id"] for s in shards if s["group"] == group["id"]) or "no shard"
-    copying = "".join(f", {node} is copying" for node in group["learners"])
-    return f"{group['id']} has {held} on {' '.join(sorted(group['members']))}{copying}"
+def _group_text(group: PublicGroup, shards: list[PublicShard]) -> str:
+    held = " ".join(s.id for s in shards if s.group == group.id) or "no shard"
+    copying = "".join(f", {node} is copying" for node in group.learners)
+    return f"{group.id} has {held} on {' '.join(sorted(group.members))}{copying}"
 
 
 # ---- the data ----

@@ -115,7 +115,7 @@ async def _stream(console: Console, parameters: Mapping[str, str]) -> AsyncItera
             task.cancel()
 
 
-def _failure(error: Exception) -> dict[str, Any]:
+def _failure(error: Exception) -> dict[str, dict[str, str]]:
     if isinstance(error, msgspec.DecodeError):
         error = MalformedRequest(str(error))
     if not isinstance(error, BusKVError):

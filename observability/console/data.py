@@ -35,14 +35,15 @@ async def keys(console: Console, parameters: Mapping[str, str]) -> AsyncIterator
     """Yield one page of the keys with a prefix, and the latest changes under it."""
     db, keyspace = console.db, parameters.get("keyspace", "default")
     prefix, start = unescaped(parameters.get("prefix", "")), parameters.get("cursor") or None
-    policy = (await db.call("map", {"cached": True}))["keyspaces"].get(keyspace, {}).get("policy")
-    recent = deque[dict[str, Any]](maxlen=CHANGES_SHOWN)
+    known = (await db.map(cached=True)).keyspaces.get(keyspace)
+    policy = known.policy if known else "range"
+    recent = deque[dict[str, object]](maxlen=CHANGES_SHOWN)
     is_busy, changes = False, list[Change]()
     while True:
         # The watch begins before the scan, so that no change is missed.
         watch = await db.watch(prefix or None, keyspace=keyspace)
         watch.page_size, watch.prefers_primary = CHANGES_MAX, True
-        rows: dict[bytes, dict[str, Any]] = {}
+        rows: dict[bytes, dict[str, object]] = {}
         cursor, until_s = start, time.monotonic() + SEARCH_S
         while True:
             fields = {"keyspace": keyspace, "prefix": prefix, "limit": PAGE_KEYS - len(rows)}
@@ -76,7 +77,7 @@ async def keys(console: Console, parameters: Mapping[str, str]) -> AsyncIterator
                     rows[position] = row
 
 
-def _row(found: Entry | Change) -> dict[str, Any]:
+def _row(found: Entry | Change) -> dict[str, object]:
     value = found.value or b""
     return {
         "key": escaped(found.key),

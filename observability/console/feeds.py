@@ -17,7 +17,7 @@ WINDOWS_S = {"1": 60, "5": 300, "15": 900, "60": 3600}
 async def cluster(console: Console, _parameters: Mapping[str, str]) -> AsyncIterator[Any]:
     async for _ in console.monitor.changes():
         own = {"is_read_only": console.is_read_only, "backup": console.backup}
-        yield cluster_view(console.monitor) | own
+        yield {**cluster_view(console.monitor), **own}
 
 
 async def shards(console: Console, _parameters: Mapping[str, str]) -> AsyncIterator[Any]:

@@ -7,10 +7,13 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from heapq import nlargest
 from operator import add, itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import BOUNDS_S, SAMPLE_S, SAMPLES_KEPT
 from observability.console.text import escaped
+
+if TYPE_CHECKING:
+    from bus_kv.core.samples import Sample
 
 DELAY_S = 1.0
 """Time that the nodes get to report an interval. Shown earlier, the last point would dip."""
@@ -36,14 +39,14 @@ class History:
         self._intervals: dict[int, _Interval] = {}
         self._views: dict[int, dict[str, Any]] = {}
 
-    def add(self, time_s: int, sample: dict[str, Any]) -> None:
+    def add(self, time_s: int, sample: Sample) -> None:
         if time_s not in self._intervals and len(self._intervals) > SAMPLES_KEPT:
             del self._intervals[min(self._intervals)]
         interval = self._intervals.setdefault(time_s, _Interval())
         _add_histograms(interval.latencies, sample["latencies"])
-        for name in ("failed", "refused", "clients"):
-            if sample[name]:
-                interval.counts[name].update(dict(sample[name]))
+        interval.counts["failed"].update(sample["failed"])
+        interval.counts["refused"].update(sample["refused"])
+        interval.counts["clients"].update(dict(sample["clients"]))
         for rows, more in ((interval.shards, sample["shards"]), (interval.keys, sample["keys"])):
             rows += map(tuple, more)
             if len(rows) > 4 * KEPT_ROWS:

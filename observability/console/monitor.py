@@ -8,15 +8,17 @@ import time
 from collections import deque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
 
 from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.core.samples import SamplesReply
-from bus_kv.errors import BusKVError, Forbidden, ShardUnavailable, UnknownVerb
-from bus_kv.protocol.codec import TimeMs, decode_body
+from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable, UnknownVerb
+from bus_kv.protocol.codec import TimeMs, decode_body, shaped
+from bus_kv.protocol.public_map import PublicMap
+from bus_kv.protocol.status import ClusterStats, Health
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
 from observability.console.load import History
@@ -46,7 +48,7 @@ NEVER_S = 1 << 40
 class Probed:
     """What one node has told about itself."""
 
-    reply: dict[str, Any] = field(default_factory=dict)
+    reply: SamplesReply | None = None
     silent_since_s: float | None = None
     refusal: str = ""
     cpu: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=8))
@@ -58,16 +60,26 @@ class Probed:
     """The whole intervals by which the node's clock is behind the console's."""
 
 
+class TakeoverShown(TypedDict):
+    group: str
+    epoch: int
+    state: str
+    title: str
+    time_ms: int
+    steps: list[tuple[int, str]]
+    aftermath: list[str]
+
+
 class Monitor:
     def __init__(self, db: Client, bus: NatsBus, root: str) -> None:
         self._db, self.bus, self.root = db, bus, root
-        self.map: dict[str, Any] = {"nodes": [], "groups": [], "shards": [], "keyspaces": {}}
-        self.stats: dict[str, Any] = {"nodes": [], "groups": [], "shards": []}
-        self.health: dict[str, Any] = {}
+        self.map = PublicMap(map_version=-1, format=0, keyspaces={}, groups=[], shards=[], nodes=[])
+        self.stats: ClusterStats | None = None
+        self.health: Health | None = None
         self.problem = ""
         """Why the three replies above are out of date, or empty."""
         self.nodes: dict[str, Probed] = {}
-        self.takeovers: dict[tuple[str, int], dict[str, Any]] = {}
+        self.takeovers: dict[tuple[str, int], TakeoverShown] = {}
         """(group, ended epoch) -> the takeover in words."""
         self.history, self.history_s = History(), SAMPLES_KEPT * SAMPLE_S
         self._backlog_turn = asyncio.Lock()
@@ -95,7 +107,7 @@ class Monitor:
     @property
     def backlogs(self) -> int:
         """The number of nodes whose earlier samples are being read."""
-        nodes = [self.nodes.get(node["id"]) for node in self.map["nodes"]]
+        nodes = [self.nodes.get(node.id) for node in self.map.nodes]
         return len([node for node in nodes if node and node.reply and node.is_behind])
 
     def show(self) -> None:
@@ -124,7 +136,7 @@ class Monitor:
                 self._outdated.clear()
                 await self._refresh()
                 is_wanted = time.monotonic() < self._wanted_until_s
-                ids = {node["id"] for node in self.map["nodes"]} if is_wanted else set()
+                ids = {node.id for node in self.map.nodes} if is_wanted else set()
                 for id in probes.keys() - ids:
                     probes.pop(id).cancel()
                 for id in ids - probes.keys():
@@ -132,12 +144,12 @@ class Monitor:
                 if not is_wanted:
                     self._wanted.clear()
                     self._current.clear()
-                    self.health, self._health_due_s = {}, 0
+                    self.health, self._health_due_s = None, 0
                     continue
                 self._current.set()
                 await self._check_health()
                 # Map changes come in bursts, and the replies of a large cluster are costly.
-                size = min(len(self.map["shards"]) / 1000 + len(ids) / 100, 2)
+                size = min(len(self.map.shards) / 1000 + len(ids) / 100, 2)
                 await asyncio.sleep(0.1 + size / 2)
                 pause_s = 1.0 if self.problem else REFRESH_S * (1 + size)
                 if await _wait(self._outdated.wait(), pause_s):
@@ -148,22 +160,24 @@ class Monitor:
 
     async def _refresh(self) -> None:
         # Nodes get heartbeats at different times. With changing nodes, progress could seem to go backward.
-        listed = [node["id"] for node in self.map["nodes"] if node["state"] != "down"]
+        listed = [node.id for node in self.map.nodes if node.state != "down"]
         answering = [id for id in listed if id in self.nodes and not self.nodes[id].silent_since_s]
         try:
             async with asyncio.timeout(REFRESH_TIMEOUT_S):
                 try:
                     async with asyncio.timeout(PROBE_S):
-                        stats = await self._db.call("stats", {}, node=next(iter(answering), ""))
+                        stats = shaped(await self._db.call("stats", {}, node=next(iter(answering), "")), ClusterStats)
                 except (ShardUnavailable, TimeoutError):
                     stats = await self._db.stats()
-                if stats["map_version"] != self.map.get("map_version") or self.problem:
-                    self.map = await self._db.call("map", {"cached": True})
-            if self.problem or _signs(stats) != _signs(self.stats):
+                if stats.map_version != self.map.map_version or self.problem:
+                    self.map = await self._db.map(cached=True)
+            if self.problem or not self.stats or _signs(stats) != _signs(self.stats):
                 self._health_due_s = 0
             self.stats, self.problem = stats, ""
         except TimeoutError:
             self.problem = f"no node with root {self.root!r} answers: check --root, NATS and the nodes"
+        except MalformedRequest:
+            raise  # `run` reports the unreadable reply
         except BusKVError as error:
             self.problem = error.message
         self.show()
@@ -174,13 +188,13 @@ class Monitor:
         try:
             async with asyncio.timeout(REFRESH_TIMEOUT_S):
                 health = await self._db.health()
-                if self.health.get("serving") and not health["serving"]:
+                if self.health and self.health.serving and not health.serving:
                     # Each change of members stops a group for some milliseconds. The verdict must not flap.
                     await asyncio.sleep(PROBE_TIMEOUT_S)
                     health = await self._db.health()
                 before, self.health = self.health, health
                 self._health_until_s = time.monotonic() + 2 * HEALTH_S
-                if before.get("reasons") != self.health["reasons"]:
+                if not before or before.reasons != health.reasons:
                     self._outdated.set()  # the cluster is still settling
                     self.show()
             if self._lacks_takeovers:
@@ -191,11 +205,13 @@ class Monitor:
                 except Forbidden:  # this user gets no events either, so their absence means nothing
                     self.coordinator_due_s = math.inf
                 self._lacks_takeovers = False
-            if not self.health["reasons"]:
+            if not health.reasons:
                 self._health_due_s = time.monotonic() + HEALTH_S
+        except MalformedRequest:
+            raise  # `run` reports the unreadable reply
         except (BusKVError, TimeoutError):
             if time.monotonic() > self._health_until_s:  # one failure does not end a recent verdict
-                self.health = {}
+                self.health = None
 
     async def _probe(self, id: str) -> None:
         """Ask a node for its new samples, forever. The reply is also its sign of life."""
@@ -231,15 +247,17 @@ class Monitor:
         late = asyncio.create_task(time_out())
         try:
             since_s = node.next_s if wants_samples else NEVER_S
-            reply = await self._db.call("samples", {"since_s": since_s}, node=id)
+            fields = await self._db.call("samples", {"since_s": since_s}, node=id)
+            # A malformed sample would spoil the history for an hour.
+            reply = msgspec.convert(fields, SamplesReply, builtin_types=(bytes,))
             self._on_samples(node, reply)
         except BusKVError as error:
             is_silent, is_old = isinstance(error, ShardUnavailable), type(error) is UnknownVerb
             node.refusal = "runs a release without samples" if is_old else error.message
-            node.reply = {}
+            node.reply = None
             node.cpu.clear()
         except Exception as error:
-            is_silent, node.refusal, node.reply = False, _unreadable(error), {}
+            is_silent, node.refusal, node.reply = False, _unreadable(error), None
         else:
             is_silent, node.refusal = False, ""
             if wants_samples:
@@ -250,13 +268,11 @@ class Monitor:
             late.cancel()
         set_silent(is_silent)
 
-    def _on_samples(self, node: Probed, reply: dict[str, Any]) -> None:
-        # A malformed sample would spoil the history for an hour.
-        msgspec.convert(reply, SamplesReply, builtin_types=(bytes,))
+    def _on_samples(self, node: Probed, reply: SamplesReply) -> None:
         behind_s = time.time() - reply["time_ms"] / 1000
         if abs(behind_s - node.shift_s) > SAMPLE_S * 0.8:  # less would make the shift flip
             node.shift_s = round(behind_s / SAMPLE_S) * SAMPLE_S
-        for sample in reply.pop("samples"):
+        for sample in reply["samples"]:
             self.history.add(sample["time_s"] + node.shift_s, sample)
         if node.cpu and reply.get("cpu_s", 0) < node.cpu[-1][1]:  # the node has restarted
             node.cpu.clear()
@@ -298,7 +314,7 @@ class Monitor:
             }
             if state == "normal":
                 self.takeovers.pop(id, None)
-            elif state == "completed" or self.takeovers.get(id, {}).get("state") != "completed":
+            elif state == "completed" or id not in self.takeovers or self.takeovers[id]["state"] != "completed":
                 self.takeovers[id] = {
                     "group": id[0],
                     "epoch": id[1],
@@ -317,9 +333,9 @@ def _unreadable(error: Exception) -> str:
     return f"a reply cannot be read ({error!r}): use the console of the nodes' release"
 
 
-def _signs(stats: dict[str, Any]) -> object:
+def _signs(stats: ClusterStats) -> object:
     """Return the parts of `stats` that suggest another reply to `health` when they change."""
-    return stats.get("map_version"), [node["trouble"] for node in stats["nodes"]]
+    return stats.map_version, [node.trouble for node in stats.nodes]
 
 
 async def _wait(awaited: Awaitable[bool], timeout_s: float) -> bool:

@@ -3,18 +3,22 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec import Struct
 
 from bus_kv.errors import MalformedRequest, PreconditionFailed
+from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicNode, PublicShard
 from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.protocol.status import ClusterStats, GroupStats, ShardStats
 from bus_kv.subjects import is_id
 from bus_kv.tools.cli.backup import described
 from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.upgrade import summary_of
 from observability.console.state import Console
 from observability.console.text import escaped, unescaped
+
+Record = TypeVar("Record", PublicShard, PublicGroup, PublicNode)
 
 
 class Operation(Struct, forbid_unknown_fields=True):
@@ -42,29 +46,30 @@ class Plan:
 @dataclass
 class _Cluster:
     console: Console
-    map: dict[str, Any]
-    stats: dict[str, Any]
-
-    def find(self, kind: str, id: str) -> dict[str, Any]:
-        """Return a shard, group or node with its statistics. Raises MalformedRequest."""
-        for record in self.map[f"{kind}s"]:
-            if record["id"] == id:
-                return dict(next((r for r in self.stats[f"{kind}s"] if r["id"] == id), {}) | record)
-        raise MalformedRequest(f"there is no {kind} {id!r}: choose one from the list")
+    map: PublicMap
+    stats: ClusterStats
 
     def admin(self, verb: str, **fields: Any) -> Callable[[], Awaitable[object]]:
         return lambda: self.console.db.admin(verb, fields)
 
 
-def _size(*records: dict[str, Any]) -> str:
-    keys, size = (sum([record.get(name) or 0 for record in records]) for name in ("keys", "bytes"))
+def _find(kind: str, records: list[Record], id: str) -> Record:
+    for record in records:
+        if record.id == id:
+            return record
+    raise MalformedRequest(f"there is no {kind} {id!r}: choose one from the list")
+
+
+def _size(reports: list[ShardStats] | list[GroupStats], *ids: str) -> str:
+    found = [report for report in reports if report.id in ids]
+    keys, size = sum([r.keys or 0 for r in found]), sum([r.bytes or 0 for r in found])
     return f"about {keys:,} keys ({size / 2**20:,.1f} MiB)"
 
 
 async def _split(cluster: _Cluster, asked: Operation) -> Plan:
-    shard, at = cluster.find("shard", asked.shard), unescaped(asked.at)
-    id, start, end = shard["id"], shard["start"], shard["end"]
-    is_hash = cluster.map["keyspaces"][shard["keyspace"]]["policy"] == "hash"
+    shard, at = _find("shard", cluster.map.shards, asked.shard), unescaped(asked.at)
+    id, start, end = shard.id, shard.start, shard.end
+    is_hash = cluster.map.keyspaces[shard.keyspace].policy == "hash"
     if at and is_hash:
         raise MalformedRequest(f"shard {id} is in a hash keyspace: leave the key empty")
     if at and not (start < at and (end is None or at < end)):
@@ -74,82 +79,83 @@ async def _split(cluster: _Cluster, asked: Operation) -> Plan:
     steps = [
         f"Shard {id} keeps the keys from {bounds[0] or 'the start'} up to {where}.",
         f"A new shard takes those from there to {bounds[1] or 'the end'}.",
-        f"Both stay in group {shard['group']}.",
+        f"Both stay in group {shard.group}.",
     ]
-    effect = f"The shard has {_size(shard)}. Only the map changes: no data is copied."
+    effect = f"The shard has {_size(cluster.stats.shards, shard.id)}. Only the map changes: no data is copied."
     execute = cluster.admin("split", shard=id, **({"at": at} if at else {}))
     return Plan(f"Split shard {id}", steps, effect, execute, f"Shard {id} is split.")
 
 
 async def _move(cluster: _Cluster, asked: Operation) -> Plan:
-    shard, to = cluster.find("shard", asked.shard), asked.to
-    if not is_id(to) or to == shard["group"]:
-        raise MalformedRequest(f"name a group other than {shard['group']}; a new name creates one")
-    target = next((group for group in cluster.map["groups"] if group["id"] == to), None)
-    factor = cluster.map["keyspaces"][shard["keyspace"]]["replication_factor"]
-    if target and target["replication_factor"] != factor:
+    shard, to = _find("shard", cluster.map.shards, asked.shard), asked.to
+    if not is_id(to) or to == shard.group:
+        raise MalformedRequest(f"name a group other than {shard.group}; a new name creates one")
+    target = next((group for group in cluster.map.groups if group.id == to), None)
+    factor = cluster.map.keyspaces[shard.keyspace].replication_factor
+    if target and target.replication_factor != factor:
         raise PreconditionFailed(f"name a group with the shard's replication factor, {factor}")
-    if not target and any(other["id"] == to for other in cluster.map["shards"]):
+    if not target and any(other.id == to for other in cluster.map.shards):
         raise MalformedRequest(f"{to} is a shard: name a group")
-    new = [node for node in (target or shard)["members"] if node not in shard["members"]]
+    new = [node for node in (target or shard).members if node not in shard.members]
     steps = [
-        *([] if target else [f"Group {to} is created on {ids_text(shard['members'])}."]),
+        *([] if target else [f"Group {to} is created on {ids_text(shard.members)}."]),
         f"The data is copied to {ids_text(new)}." if new else "No data is copied: the nodes have it.",
-        f"Group {shard['group']} hands shard {shard['id']} over to group {to}.",
+        f"Group {shard.group} hands shard {shard.id} over to group {to}.",
     ]
-    effect = f"The shard has {_size(shard)}. Its requests pause briefly at the hand-over."
-    execute = cluster.admin("move", shard=shard["id"], group=to)
-    return Plan(f"Move shard {shard['id']} to {to}", steps, effect, execute, "The move has begun.")
+    effect = f"The shard has {_size(cluster.stats.shards, shard.id)}. Its requests pause briefly at the hand-over."
+    execute = cluster.admin("move", shard=shard.id, group=to)
+    return Plan(f"Move shard {shard.id} to {to}", steps, effect, execute, "The move has begun.")
 
 
 async def _replica(cluster: _Cluster, asked: Operation) -> Plan:
-    group, source, to = cluster.find("group", asked.group), asked.node, asked.to
-    id, members = group["id"], group["members"]
-    if source not in members or to in members or cluster.find("node", to)["state"] != "up":
+    group, source, to = _find("group", cluster.map.groups, asked.group), asked.node, asked.to
+    id, members = group.id, group.members
+    if source not in members or to in members or _find("node", cluster.map.nodes, to).state != "up":
         raise MalformedRequest(f"move from one of {ids_text(members)} to another node that is up and not drained")
     steps = [
         f"{to} copies the data of group {id} and becomes a member.",
-        *([f"{source} hands the primary over."] if source == group["primary"] else []),
+        *([f"{source} hands the primary over."] if source == group.primary else []),
         f"{source} leaves the group and deletes its copy.",
     ]
-    effect = f"The group has {_size(group)}. It keeps serving."
+    effect = f"The group has {_size(cluster.stats.groups, id)}. It keeps serving."
     execute = cluster.admin("move", shard=id, to=to, **{"from": source})
     return Plan(f"Move a replica of {id} to {to}", steps, effect, execute, "The move has begun.")
 
 
 async def _drain(cluster: _Cluster, asked: Operation) -> Plan:
-    id = (node := cluster.find("node", asked.node))["id"]
-    if node["state"] in ("draining", "drained"):
+    id = (node := _find("node", cluster.map.nodes, asked.node)).id
+    if node.state in ("draining", "drained"):
         steps, effect = [f"Node {id} may hold replicas again."], "The balancer may copy data to it."
         execute = cluster.admin("undrain", node=id)
         return Plan(f"Undrain node {id}", steps, effect, execute, f"Node {id} is in service again.")
-    others = sum(n["state"] == "up" and n["id"] != id for n in cluster.map["nodes"])
-    needed = max([k["replication_factor"] for k in cluster.map["keyspaces"].values()], default=0)
+    others = sum(n.state == "up" and n.id != id for n in cluster.map.nodes)
+    needed = max([k.replication_factor for k in cluster.map.keyspaces.values()], default=0)
     if others < needed:
         raise PreconditionFailed(f"a group has {needed} members, but only {others} would remain: add a node first")
-    held = [cluster.find("group", g["id"]) for g in cluster.map["groups"] if id in g["members"]]
+    held = [g for g in cluster.map.groups if id in g.members]
     steps = [
-        f"The {'primary' if group['primary'] == id else 'replica'} of group {group['id']} moves to another node."
+        f"The {'primary' if group.primary == id else 'replica'} of group {group.id} moves to another node."
         for group in held
     ] + [f"Node {id} is drained, and can be shut down."]
-    effect = f"This copies {_size(*held)}. The cluster keeps serving."
+    effect = f"This copies {_size(cluster.stats.groups, *[g.id for g in held])}. The cluster keeps serving."
     execute = cluster.admin("drain", node=id)
     return Plan(f"Drain node {id}", steps, effect, execute, f"Node {id} is draining.")
 
 
 async def _failover(cluster: _Cluster, asked: Operation) -> Plan:
-    group = cluster.find("group", asked.group)
-    id, old = group["id"], group["primary"]
-    down = [node["id"] for node in cluster.map["nodes"] if node["state"] == "down"]
-    if not (others := [node for node in group["members"] if node not in (old, *down)]):
+    group = _find("group", cluster.map.groups, asked.group)
+    id, old = group.id, group.primary
+    down = [node.id for node in cluster.map.nodes if node.state == "down"]
+    if not (others := [node for node in group.members if node not in (old, *down)]):
         raise PreconditionFailed(f"group {id} has no other member that is up: start or add a node")
     steps = [
-        f"The coordinator ends epoch {group['epoch']} of {old}.",
+        f"The coordinator ends epoch {group.epoch} of {old}.",
         f"The member with the newest log among {ids_text(others)} becomes the primary.",
         f"{old} leaves the group. Then it, or a spare node, catches up and becomes a member.",
     ]
+    shards = sum(shard.group == id for shard in cluster.map.shards)
     effect = (
-        f"Requests to {group.get('shards', 0):,} shard(s) pause briefly. No write acknowledged at quorum or "
+        f"Requests to {shards:,} shard(s) pause briefly. No write acknowledged at quorum or "
         "all is lost; writes at one that no other member has may be."
     )
     execute = cluster.admin("failover", shard=id)
@@ -214,7 +220,8 @@ async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
         f"{what} are written to {folder.name}.",
         *(["A keyspace is written in full if that is smaller, or has no backup."] * bool(previous)),
     ]
-    effect = f"The cluster has {_size(cluster.stats)}. Writes pause for a few milliseconds."
+    size = _size(cluster.stats.groups, *[group.id for group in cluster.stats.groups])
+    effect = f"The cluster has {size}. Writes pause for a few milliseconds."
     return Plan("Back up the cluster", steps, effect, begin, "The backup has begun.")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
@@ -19,7 +19,7 @@ class Console:
     jaeger_url: str
     backups: str
     """The only folder that the page may back up to. Empty if it may not back up."""
-    backup: dict[str, Any] | None = None
+    backup: dict[str, str] | None = None
     """The state and the description of the latest backup."""
     backup_task: asyncio.Task[None] | None = None
 

@@ -55,7 +55,7 @@ async def top(
             await asyncio.sleep(2 * PROBE_S)  # CPU use needs two replies
             if (monitor.health and not monitor.backlogs) or time.monotonic() > until_s:
                 break
-        call.out.document(cluster_view(monitor) | {"load": monitor.history.view(WINDOW_S)})
+        call.out.document({**cluster_view(monitor), "load": monitor.history.view(WINDOW_S)})
         if not call.out.as_json:
             terminal.print(Group(*_screen(monitor, 1000, terminal.width)))
 

@@ -4,51 +4,92 @@ from __future__ import annotations
 
 import re
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Literal, TypedDict
 
-from bus_kv.client.admin import visible_keyspaces
-from bus_kv.core.operations import operations_in
+from bus_kv.core.operations import Operation, operations_in
+from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.tools.cli.output import picked
 from observability.console.monitor import Probed
 from observability.console.text import escaped
 
 if TYPE_CHECKING:
-    from observability.console.monitor import Monitor
+    from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
+    from bus_kv.protocol.status import ClusterStats
+    from observability.console.monitor import Monitor, TakeoverShown
 
 
-def cluster_view(monitor: Monitor) -> dict[str, Any]:
+Role = Literal["primary", "backup", "learner"]
+
+
+class ReplicaShown(TypedDict):
+    group: str
+    role: Role
+    lag: int | None
+
+
+class NodeShown(TypedDict):
+    id: str
+    state: NodeStatus | Literal["silent", "unknown"]
+    zone: str | None
+    release: str
+    cpu: float | None
+    """In cores."""
+    memory_bytes: int | None
+    disk_used_bytes: int | None
+    disk_free_bytes: int | None
+    trouble: str
+    replicas: list[ReplicaShown]
+
+
+class ClusterShown(TypedDict):
+    now_ms: int
+    root: str
+    status: str
+    reasons: list[str]
+    nodes: list[NodeShown]
+    groups: list[dict[str, object]]
+    shards: int
+    keys: int | None
+    bytes: int | None
+    keyspaces: list[str]
+    operations: list[Operation]
+    backlogs: int
+    takeovers: list[TakeoverShown]
+
+
+def cluster_view(monitor: Monitor) -> ClusterShown:
     """Return the verdict, the nodes with their replicas, the groups, and what is under way."""
     map, stats, health = monitor.map, monitor.stats, monitor.health
     problem = monitor.problem if monitor.bus.is_connected else "the connection to NATS is lost"
-    nodes = {node["id"]: _node(monitor, node) for node in sorted(map["nodes"], key=_by_id)}
-    for report in stats["nodes"]:
-        if (node := nodes.get(report["id"])) and report["state"] != "down":
-            node["trouble"] = report["trouble"] or node["trouble"]
+    nodes = {node.id: _node(monitor, node) for node in sorted(map.nodes, key=_by_id)}
+    for known in stats.nodes if stats else ():
+        if (node := nodes.get(known.id)) and known.state != "down":
+            node["trouble"] = known.trouble or node["trouble"]
 
-    reports, groups = {report["id"]: report for report in stats["groups"]}, []
-    for group in sorted(map["groups"], key=_by_id):
-        id, report = group["id"], reports.get(group["id"], {})
-        groups.append(group | {n: report.get(n) for n in ("shards", "keys", "bytes", "load")})
+    reports, groups = {report.id: report for report in stats.groups} if stats else {}, []
+    for group in sorted(map.groups, key=_by_id):
+        groups.append(unshaped(group) | picked(reports.get(group.id), "shards", "keys", "bytes", "load"))
         # Only the primary knows the current lag. Heartbeats are from different moments.
-        lags = monitor.nodes.get(group["primary"], Probed()).reply.get("lag", {}).get(id, {})
-        for name in nodes.keys() & {*group["members"], *group["learners"]}:
-            role = "learner" if name in group["learners"] else "backup"
-            role = "primary" if name == group["primary"] else role
+        reply = monitor.nodes.get(group.primary, Probed()).reply
+        lags = reply["lag"].get(group.id, {}) if reply else {}
+        for name in nodes.keys() & {*group.members, *group.learners}:
+            role: Role = "primary" if name == group.primary else "learner" if name in group.learners else "backup"
             lag = None if nodes[name]["state"] == "silent" else lags.get(name)
-            nodes[name]["replicas"].append({"group": id, "role": role, "lag": lag})
+            nodes[name]["replicas"].append({"group": group.id, "role": role, "lag": lag})
 
     # The reply to `health` may be older than these signs. It uses the same words.
     signs = {"silent": "does not answer", "down": "is down"}
     seen = [f"node {id} {signs[n['state']]}" for id, n in nodes.items() if n["state"] in signs]
     if time.monotonic() > monitor.coordinator_due_s:
         seen.insert(0, "no coordinator is running, so no primary can be replaced: start one")
-    reasons = [*dict.fromkeys(seen + health.get("reasons", []))]
-    status = "unavailable" if not health.get("serving") else "degraded" if reasons else "healthy"
+    reasons = [*dict.fromkeys(seen + (health.reasons if health else []))]
+    status = "unavailable" if not (health and health.serving) else "degraded" if reasons else "healthy"
     if problem or not health:
         status, reasons = "unknown", [problem or "checking"]
 
     # A suspicion may end without an event, for example with its coordinator.
-    epochs = {(group["id"], group["epoch"]) for group in groups}
+    epochs = {(group.id, group.epoch) for group in map.groups}
     takeovers = [t for i, t in monitor.takeovers.items() if t["state"] != "detecting" or i in epochs]
     return {
         "now_ms": round(time.time() * 1000),
@@ -57,54 +98,52 @@ def cluster_view(monitor: Monitor) -> dict[str, Any]:
         "reasons": reasons,
         "nodes": [*nodes.values()],
         "groups": groups,
-        "shards": len(map["shards"]),
-        "keys": stats.get("keys"),
-        "bytes": stats.get("bytes"),
-        "keyspaces": visible_keyspaces(map),
-        "operations": [*operations_in(map, reports)],
+        "shards": len(map.shards),
+        "keys": stats.keys if stats else None,
+        "bytes": stats.bytes if stats else None,
+        "keyspaces": map.visible_keyspaces,
+        "operations": [*operations_in(unshaped(map), {id: unshaped(r) for id, r in reports.items()})],
         "backlogs": monitor.backlogs,
         "takeovers": sorted(takeovers, key=lambda takeover: -takeover["time_ms"]),
     }
 
 
-def _node(monitor: Monitor, node: dict[str, Any]) -> dict[str, Any]:
-    probed, state = monitor.nodes.get(node["id"], Probed()), node["state"]
-    if not monitor.bus.is_connected:
-        state = "unknown"
-    elif probed.silent_since_s and state != "down":
-        state = "silent"
-    reply, cpu = {} if probed.silent_since_s else probed.reply, None
+def _node(monitor: Monitor, node: PublicNode) -> NodeShown:
+    probed = monitor.nodes.get(node.id, Probed())
+    is_silent = probed.silent_since_s and node.state != "down"
+    reply, cpu = None if probed.silent_since_s else probed.reply, None
     if reply and (passed_ms := probed.cpu[-1][0] - probed.cpu[0][0]) > 0:
         cpu = round((probed.cpu[-1][1] - probed.cpu[0][1]) * 1000 / passed_ms, 2)
     return {
-        "id": node["id"],
-        "state": state,
-        "zone": node["zone"],
-        "release": node["release"],
+        "id": node.id,
+        "state": "unknown" if not monitor.bus.is_connected else "silent" if is_silent else node.state,
+        "zone": node.zone,
+        "release": node.release,
         "cpu": cpu,
-        **{name: reply.get(name) for name in ("memory_bytes", "disk_used_bytes", "disk_free_bytes")},
+        "memory_bytes": reply.get("memory_bytes") if reply else None,
+        "disk_used_bytes": reply.get("disk_used_bytes") if reply else None,
+        "disk_free_bytes": reply.get("disk_free_bytes") if reply else None,
         "trouble": "" if probed.silent_since_s else probed.refusal,
         "replicas": [],
     }
 
 
-def shards_view(map: dict[str, Any], stats: dict[str, Any]) -> list[dict[str, Any]]:
+def shards_view(map: PublicMap, stats: ClusterStats | None) -> list[dict[str, object]]:
     """Return the shards in the order of their keys, with their sizes and loads."""
-    reports = {report["id"]: report for report in stats["shards"]}
+    reports = {report.id: report for report in stats.shards} if stats else {}
     shards = []
-    for shard in map["shards"]:
-        report = reports.get(shard["id"], {})
-        is_hash = map["keyspaces"][shard["keyspace"]]["policy"] == "hash"
-        bounds = {name: shard[name] or b"" for name in ("start", "end")}
+    for shard in map.shards:
+        is_hash = map.keyspaces[shard.keyspace].policy == "hash"
+        bounds = {"start": shard.start, "end": shard.end or b""}
         shards.append(
-            {name: shard.get(name) for name in ("id", "keyspace", "group", "primary", "state")}
+            picked(shard, "id", "keyspace", "group", "primary", "state")
             | {name: b[:HASH_BYTES].hex() if is_hash else escaped(b) for name, b in bounds.items()}
-            | {name: report.get(name) for name in ("keys", "bytes", "load", "hot")}
-            | {"to": shard.get("to") or shard.get("taker"), "is_hash": is_hash}
+            | picked(reports.get(shard.id), "keys", "bytes", "load", "hot")
+            | {"to": shard.to or shard.taker, "is_hash": is_hash}
         )
     return shards
 
 
-def _by_id(record: dict[str, Any]) -> str:
+def _by_id(record: PublicNode | PublicGroup) -> str:
     """Sort n2 before n10."""
-    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), record["id"])
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), record.id)

@@ -62,7 +62,7 @@ async def _create_shards(db: Client, count: int, _: Data, /) -> list[str]:
 
 
 async def _split_shards(db: Client, count: int, data: Data, /) -> list[str]:
-    (shard,) = (await db.create_keyspace(MANY))["shards"]
+    (shard,) = (await db.create_keyspace(MANY)).shards
     for i in reversed(range(1, count)):
         await db.admin("split", {"shard": shard, "at": data.keys[i * len(data.keys) // count]})
     return [MANY]
@@ -115,7 +115,7 @@ async def measure_doubled(plan: Experiment, setup: Setup) -> Rows:
     ):
         for db, groups in ((large, 2), (small, 1)):
             picked = await _distribute(db, await _create_groups(db, groups, data), data)
-        used = {node for group in (await large.map())["groups"] for node in group["members"]}
+        used = {node for group in (await large.map()).groups for node in group.members}
         for workload in plan.workloads:
             many, one = (_key_round(db, workload, picked, data.value, plan) for db in (large, small))
             head = {"count": len(used), "of": "nodes in two groups", "name": str(workload)}
@@ -152,7 +152,7 @@ async def _idle_figures(folder: Path, plan: Experiment, nodes: int, count: int) 
         await db.create_keyspace(MANY, split_at=keys[1:])
         created_s = perf_counter() - began_s
         await load_into(db, MANY, keys, value)
-        (group,) = (await db.map())["groups"]
+        (group,) = (await db.map()).groups
 
         await asyncio.sleep(plan.timing.warmup_s)
         before_s = {node: cpu.cpu_s(cluster.pids[node]) for node in cluster.node_ids}
@@ -160,7 +160,7 @@ async def _idle_figures(folder: Path, plan: Experiment, nodes: int, count: int) 
         used_s = max(cpu.cpu_s(cluster.pids[node]) - s for node, s in before_s.items())
 
         began_s = perf_counter()
-        await cluster.kill(group["primary"])
+        await cluster.kill(group.primary)
         await load_into(db, MANY, keys, value)
         return [created_s, 100 * used_s / plan.timing.seconds, perf_counter() - began_s]
 

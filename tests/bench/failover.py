@@ -32,8 +32,8 @@ async def measure_failovers(plan: Experiment, setup: Setup) -> Rows:
         for i in range(plan.rounds):
             setup.note(f"{fault}, round {i + 1}")
             async with private_cluster(setup.folder / f"{fault}-{i}", setup.nodes) as (cluster, db):
-                (group,) = (await db.map())["groups"]
-                rounds.append(await _round(plan, cluster, group["primary"], fault))
+                (group,) = (await db.map()).groups
+                rounds.append(await _round(plan, cluster, group.primary, fault))
         gaps_s, answered = map(Spread.of, zip(*rounds, strict=True))
         rows.append({"fault": fault, "longest gap, s": gaps_s, "later puts acknowledged": answered})
     return rows

@@ -74,7 +74,7 @@ async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
         await load_varied(db, _MOVING, data.keys, plan.value_bytes)
 
         async def next_copy() -> Callable[[], Awaitable[object]]:
-            members = (await admin.with_group(db, _SHARD))["members"]
+            (members,) = [shard.members for shard in (await db.map()).shards if shard.id == _SHARD]
             spare = min({*cluster.node_ids} - {*members})
             await cluster.kill(spare)
             shutil.rmtree(cluster.folder / spare)  # a node keeps its replica for a while after it has left
@@ -98,7 +98,7 @@ async def _lay_out(db: Client, is_far: bool) -> None:
     first, second = _GROUPS
     await db.create_keyspace(_MOVING, group=first)
     await db.create_keyspace(first, group=first)
-    (shard,) = (await db.create_keyspace(second, group=second if is_far else first))["shards"]
+    (shard,) = (await db.create_keyspace(second, group=second if is_far else first)).shards
     if not is_far:
         await db.move_shard(shard, second)
 

@@ -50,7 +50,7 @@ async def measure_overload(plan: Experiment, setup: Setup) -> Rows:
 
 
 async def _epochs(stores: Stores) -> dict[str, int]:
-    return {group["id"]: group["epoch"] for group in (await stores.db.map())["groups"]}
+    return {group.id: group.epoch for group in (await stores.db.map()).groups}
 
 
 async def measure_clients(plan: Experiment, setup: Setup) -> Rows:

@@ -69,7 +69,7 @@ async def _compare(
     cpu_us: dict[Client, list[float]] = {watched[1]: [], alone[1]: []}
 
     async def put(cluster: LocalCluster, db: Client) -> Result:
-        pid = cluster.pids[(await db.map())["groups"][0]["primary"]]
+        pid = cluster.pids[(await db.map()).groups[0].primary]
         before_s = cpu.cpu_by_thread_s(pid)[cpu.LOOP]
         result = await run(db, Workload.PUT, data, plan.callers, plan.timing)
         puts = result.operations_per_s * (plan.timing.warmup_s + plan.timing.seconds)

@@ -12,6 +12,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import urlsplit
 
+from bus_kv.client.admin import why_not_settled
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
 from bus_kv.local.nats_program import NatsServerError
@@ -188,7 +189,7 @@ class ChaosCluster(LocalCluster):
 
     async def primary(self, db: Client) -> str:
         """Return the primary of the first shard."""
-        return str((await db.map())["shards"][0]["primary"])
+        return str((await db.map()).shards[0].primary)
 
     async def active_coordinator(self) -> str:
         """Return the holder of the lease. Raises ClusterError on timeout."""
@@ -234,18 +235,8 @@ class ChaosCluster(LocalCluster):
             map = await db.map()
         except BusKVError as error:
             return str(error)
-        missing = [
-            f"group {group['id']} is {group['state']} on {', '.join(group['members'])}"
-            for group in map["groups"]
-            if group["state"] != "active"
-            or group["learners"]
-            or len(group["members"]) < group["replication_factor"]
-            or "move" in group
-        ]
-        missing += [f"shard {s['id']} is {s['change']}" for s in map["shards"] if "change" in s][:1]
-        missing += [f"shard {s['id']} moves to {s['to']}" for s in map["shards"] if "to" in s][:1]
-        missing += [f"{n['id']} is {n['state']}" for n in map["nodes"] if n["state"] != "up"]
-        return "; ".join(missing if map["groups"] else ["no group"])
+        problems = [*why_not_settled(map), *[f"{n.id} is {n.state}" for n in map.nodes if n.state != "up"]]
+        return "; ".join(problems if map.groups else ["no group"])
 
 
 async def order(db: Client, verb: str, fields: dict[str, Any]) -> None:

@@ -113,11 +113,11 @@ def _crowded(choose: Choose) -> Choose:
         await cluster.wait_whole(db)
         leader = await cluster.primary(db)
         empty = next(node for node in cluster.node_ids if node != leader)
-        for group in (await db.map())["groups"]:
-            if empty in group["members"]:
-                (spare,) = {*cluster.node_ids} - {*group["members"]}
-                await move(db, group["id"], empty, spare)
-            await order(db, "transfer", {"shard": group["id"], "to": leader})
+        for group in (await db.map()).groups:
+            if empty in group.members:
+                (spare,) = {*cluster.node_ids} - {*group.members}
+                await move(db, group.id, empty, spare)
+            await order(db, "transfer", {"shard": group.id, "to": leader})
         return await choose(cluster, db, rng)
 
     return crowd
@@ -147,7 +147,7 @@ async def _killed_in_turn(cluster: ChaosCluster, names: list[str]) -> AsyncItera
     primary, *backups = names
     await asyncio.gather(*map(cluster.kill, backups))
     async with bus_kv.connect(options=cluster.connection) as db, in_time("no backup went down"):
-        while sum(node["state"] == "down" for node in (await db.map())["nodes"]) < len(backups):  # noqa: ASYNC110
+        while sum(node.state == "down" for node in (await db.map()).nodes) < len(backups):  # noqa: ASYNC110
             await asyncio.sleep(_PAUSE_S)
     await asyncio.sleep(_ALONE_S)
     await cluster.kill(primary)
@@ -187,30 +187,30 @@ async def _try(db: Client, verb: str, fields: dict[str, str]) -> None:
 
 async def _split(db: Client) -> AsyncIterator[Order]:
     """Split every shard in the middle."""
-    for shard in (await db.map())["shards"]:
-        yield "split", {"shard": shard["id"]}
+    for shard in (await db.map()).shards:
+        yield "split", {"shard": shard.id}
 
 
 async def _merge(db: Client) -> AsyncIterator[Order]:
     """Merge the shards of each group into one. If each group has only one, split them first."""
     map = await db.map()
-    if len(map["shards"]) == len(map["groups"]):
+    if len(map.shards) == len(map.groups):
         async for verb, fields in _split(db):
             await _try(db, verb, fields)
         map = await db.map()
     # Merge from the right, so that the left shard of each pair still exists.
-    for right, left in pairwise(reversed(map["shards"])):
-        if left["group"] == right["group"]:
-            yield "merge", {"left": left["id"], "right": right["id"]}
+    for right, left in pairwise(reversed(map.shards)):
+        if left.group == right.group:
+            yield "merge", {"left": left.id, "right": right.id}
 
 
 async def _move(db: Client) -> AsyncIterator[Order]:
     """Move the primary of every group to a node without a replica of that group."""
     map = await db.map()
-    for group in map["groups"]:
-        for node in map["nodes"]:
-            if node["id"] not in (*group["members"], *group["learners"]):
-                yield "move", {"shard": group["id"], "from": group["primary"], "to": node["id"]}
+    for group in map.groups:
+        for node in map.nodes:
+            if node.id not in (*group.members, *group.learners):
+                yield "move", {"shard": group.id, "from": group.primary, "to": node.id}
                 break
 
 
@@ -302,7 +302,7 @@ async def move_calmly(db: Client, rng: random.Random) -> None:
 
 async def _any_victims(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
     """Choose a node, the active coordinator, or both."""
-    node = rng.choice(rng.choice((await db.map())["groups"])["members"])
+    node = rng.choice(rng.choice((await db.map()).groups).members)
     primary, coordinator = await cluster.primary(db), await cluster.active_coordinator()
     return rng.choice([[node], [primary], [coordinator], [primary, coordinator]])
 
@@ -311,9 +311,9 @@ async def _move_any(db: Client, rng: random.Random) -> None:
     """Move a random shard to another or a new group. The move may fail if the balancer moves the same shard."""
     with suppress(BusKVError):
         map = await db.map()
-        shard = rng.choice(map["shards"])
-        others = [group["id"] for group in map["groups"] if group["id"] != shard["group"]]
-        await db.move_shard(shard["id"], rng.choice(others or [f"new{map['map_version']}"]))
+        shard = rng.choice(map.shards)
+        others = [group.id for group in map.groups if group.id != shard.group]
+        await db.move_shard(shard.id, rng.choice(others or [f"new{map.map_version}"]))
 
 
 async def _keep_moving(db: Client, rng: random.Random) -> None:
@@ -326,7 +326,7 @@ async def _keep_moving(db: Client, rng: random.Random) -> None:
 async def _killed_in_hand_over(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
     """Move shards continuously, and kill the targets during a hand-over."""
     async with bus_kv.connect(options=cluster.connection) as db:
-        rng = random.Random((await db.map())["map_version"])
+        rng = random.Random((await db.map()).map_version)
         moving = asyncio.create_task(_keep_moving(db, rng))
         try:
             async with in_time("no hand-over began"):

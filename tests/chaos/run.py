@@ -343,11 +343,11 @@ async def gather_evidence(cluster: ChaosCluster, db: Client, keys: list[bytes]) 
 
 async def _make_primary(db: Client, node: str) -> None:
     map = await db.map()
-    used = {shard["group"] for shard in map["shards"]}
-    groups = [group for group in map["groups"] if group["id"] in used]
-    absent = [group for group in groups if node not in group["members"]]
-    await asyncio.gather(*(move(db, g["id"], g["primary"], node) for g in absent))
-    await asyncio.gather(*(order(db, "transfer", {"shard": g["id"], "to": node}) for g in groups))
+    used = {shard.group for shard in map.shards}
+    groups = [group for group in map.groups if group.id in used]
+    absent = [group for group in groups if node not in group.members]
+    await asyncio.gather(*(move(db, g.id, g.primary, node) for g in absent))
+    await asyncio.gather(*(order(db, "transfer", {"shard": g.id, "to": node}) for g in groups))
 
 
 async def _read_log(db: Client) -> list[Logged]:

@@ -27,8 +27,7 @@ from bus_kv.client.client import Client
 from bus_kv.core.counters import OK, SAMPLES_KEPT, Durations
 from bus_kv.local.cluster import CONSOLE, LocalCluster
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.codec import encode_cbor, shaped
-from bus_kv.protocol.public_map import PublicMap
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.shard_map import ShardMap, from_public
 from bus_kv.tools.bench.cpu import cpu_by_thread_s
 from nodes.kv.request import Request
@@ -225,7 +224,7 @@ async def main(parts: list[str], rounds: int) -> None:
             await small.deaths(number)
         for per_s in (200, None) if "writes" in parts else ():
             await large.writes(small, per_s)
-        map = from_public(shaped(await large.db.map(), PublicMap))
+        map = from_public(await large.db.map())
     if "samples" in parts:
         samples(map)
 

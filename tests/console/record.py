@@ -48,7 +48,7 @@ KNOBS = {
 async def start(cluster: Cluster, db: Client) -> None:
     async def have_joined() -> bool:
         await asyncio.sleep(0.5)
-        return len((await db.map())["nodes"]) == count
+        return len((await db.map()).nodes) == count
 
     cluster.start_coordinator()
     for count, id in enumerate(NODES, 1):
@@ -82,9 +82,9 @@ async def replies(db: Client, killed: str) -> dict[str, Any]:
         "time_ms": round(time.time() * 1000),
         "killed": killed,
         "samples": samples,
-        "map": await db.map(),
-        "stats": await db.stats(),
-        "health": await db.health(),
+        "map": await db.call("map", {}),
+        "stats": await db.call("stats", {}),
+        "health": await db.call("health", {}),
         "failovers": await db.admin("failovers", {}),
     }
 
@@ -98,7 +98,7 @@ async def main(folder: Path, keep_s: float) -> None:
                 print(f"bus-kv console --nats {url}", flush=True)
                 await start(cluster, db)
                 await work(db, LOAD_S)
-                killed = (await db.map())["groups"][-1]["primary"]
+                killed = (await db.map()).groups[-1].primary
                 print(f"killing {killed}", flush=True)
                 cluster.kill(killed)
                 await work(db, LOAD_S)

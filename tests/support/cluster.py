@@ -20,7 +20,10 @@ import nats
 from nats.errors import NoRespondersError
 from nats.errors import TimeoutError as NatsTimeoutError
 
+from bus_kv.client.admin import why_not_settled
 from bus_kv.errors import BusKVError
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.public_map import PublicMap
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module
 from tests.support.fork import fork_module
 
@@ -352,10 +355,7 @@ class Cluster:
         nodes = sum(self._is_node(name) for name in self._processes)
 
         async def have_joined() -> bool:
-            return all(
-                g["state"] == "active" and len(g["members"]) >= min(g["replication_factor"], nodes)
-                for g in (await self.bus.ok("map"))["groups"]
-            )
+            return not why_not_settled(shaped(await self.bus.ok("map", codec="cbor"), PublicMap), nodes=nodes)
 
         await self.wait_healthy()
         await until(have_joined)

@@ -19,6 +19,7 @@ from playwright.async_api import expect
 
 import bus_kv
 from bus_kv.core.operations import operations_in
+from bus_kv.protocol.codec import unshaped
 from tests.support.cluster import until
 from tests.support.command import REPOSITORY
 from tests.support.console import chromium, console_on, page_of
@@ -117,13 +118,13 @@ async def main() -> None:
             await page.screenshot(path=FOLDER / "data.png")
 
         async def is_settled() -> bool:
-            return not [*operations_in(await db.map(), {})]
+            return not [*operations_in(unshaped(await db.map()), {})]
 
         await until(is_settled)
         async with page_of(browser, url) as page:
             await expect(page.locator(".verdict .badge")).to_have_text("healthy")
             await asyncio.sleep(3)  # the use of CPU needs several readings
-            await cluster.kill((await db.map())["groups"][0]["primary"])
+            await cluster.kill((await db.map()).groups[0].primary)
             await expect(page.locator(".takeover").first).to_contain_text("serves; members")
             await asyncio.sleep(1.5)  # a spare node starts to copy the data
             await expect(page.locator(".verdict .badge")).to_have_text("degraded")

@@ -114,10 +114,10 @@ async def _abandon(db: Client, staged: Iterable[asyncio.Future[str]]) -> bool:
 async def _until_serving(db: Client) -> None:
     """Outlast a failover. A group that has stopped would make the restore wait in silence."""
     deadline_s = time.monotonic() + SERVING_S
-    while not (health := await db.health())["serving"]:
+    while not (health := await db.health()).serving:
         if time.monotonic() > deadline_s:
             raise ShardUnavailable(
-                f"the cluster does not serve ({'; '.join(health['reasons'][:3])}): see `bus-kv doctor`; "
+                f"the cluster does not serve ({'; '.join(health.reasons[:3])}): see `bus-kv doctor`; "
                 "if all disks of a group are lost, run `bus-kv shards delete GROUP --force` first"
             )
         await asyncio.sleep(0.2)
@@ -135,7 +135,7 @@ async def _replaceable(db: Client, targets: Iterable[str], replace: bool) -> lis
     """Return the names that may be in use. Every new cluster has an empty `default`, which needs no permission."""
     if replace:
         return [*targets]
-    existing = (await db.map())["keyspaces"]
+    existing = (await db.map()).keyspaces
     used = [name for name in targets if name in existing]
     for name in used:
         if name != "default" or await _has_keys(db):
@@ -153,13 +153,13 @@ async def _has_keys(db: Client) -> bool:
 async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: bool) -> int:
     """Return an epoch above all that clients may know from the backed-up cluster or from this one (B6)."""
     map, known = await db.map(), [*manifest.keyspaces.values()]
-    own = max([group["epoch"] for group in map["groups"]], default=0)
+    own = max([group.epoch for group in map.groups], default=0)
     # A rehearsal beside the original needs no margin. Daily ones would use up the epochs within years.
-    for name in [] if replace else manifest.keyspaces.keys() & map["keyspaces"].keys():
+    for name in [] if replace else manifest.keyspaces.keys() & map.keyspaces.keys():
         now = (await db.watch(keyspace=name)).cursor or ""
         if Cursor.decode(now).identity == Cursor.decode(manifest.keyspaces[name].cursor).identity:
-            return int(own)
+            return own
     newest = await asyncio.to_thread(folder.newest_readable) or manifest
     cursors = [Cursor.decode(saved.cursor) for saved in (*known, *newest.keyspaces.values())]
     epochs = [segment.point[0] for cursor in cursors for segment in cursor.segments if segment.point]
-    return max([int(own), *[epoch + EPOCH_MARGIN for epoch in epochs]])
+    return max([own, *[epoch + EPOCH_MARGIN for epoch in epochs]])

@@ -92,9 +92,9 @@ async def _profile(cluster: LocalCluster, db: Client, workload: Workload, data: 
     before_s = _used_s(pids, cluster)
     result = await run(db, workload, data, callers, Timing(0.0, plan.timing.seconds))
     used_s = {part: s - before_s[part] for part, s in _used_s(pids, cluster).items()}
-    groups = (await db.map())["groups"]
-    roles = {node: "backup" for group in groups for node in group["members"]}
-    roles |= {group["primary"]: "primary" for group in groups}
+    groups = (await db.map()).groups
+    roles = {node: "backup" for group in groups for node in group.members}
+    roles |= {group.primary: "primary" for group in groups}
 
     def cost(seconds: float) -> dict[str, float]:
         return {"cpu_us": seconds * 1e6 / result.operations, "cores": seconds / result.seconds}

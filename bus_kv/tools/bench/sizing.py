@@ -23,9 +23,9 @@ async def measure_sizing(plan: Plan, setup: Setup) -> Rows:
         LocalCluster(setup.folder, nodes=setup.nodes, knobs=FIXED_LAYOUT) as cluster,
         bus_kv.connect(options=cluster.connection) as db,
     ):
-        (group,) = (await db.map())["groups"]
-        primary = group["primary"]
-        backup = next((id for id in group["members"] if id != primary), None)
+        (group,) = (await db.map()).groups
+        primary = group.primary
+        backup = next((id for id in group.members if id != primary), None)
         names = {"primary": primary, "backup": backup, "NATS": "nats-server"}
         pids = {role: cluster.pids[name] for role, name in names.items() if name}
 

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.client.admin import drained, merge, move, rebalance, with_group
-from bus_kv.errors import KeyspaceUnknown
+from bus_kv.client.admin import drained, merge, move, rebalance
+from bus_kv.errors import KeyspaceUnknown, ShardUnknown
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import KeyspaceSettings
+from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.public_map import DeletedKeyspace, DeletedShard, PublicMap, ServedGroup
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import ShardMap, majority, settings_of
 from bus_kv.tools.cli.command import Call
@@ -54,7 +56,7 @@ async def nodes_drain(
 
     async def work(db: Client) -> dict[str, Any]:
         reply = await db.admin("drain", {"node": node})
-        return await watched(call, db, drained(db, node), node) if wait else reply
+        return {"node": node, "state": await watched(call, db, drained(db, node), node)} if wait else reply
 
     reply = await call.with_client(work)
     call.out.document(reply)
@@ -101,11 +103,10 @@ async def config_get(call: Call, keyspace: Keyspace = "default") -> None:
 async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
     """Return the settings in the format of the `config` reply. Reading them from the map needs no coordinator."""
     map = await db.map()
-    keyspaces = map["keyspaces"]
-    if keyspace not in keyspaces:
-        known = ", ".join(keyspaces) or "none yet"
+    if keyspace not in map.keyspaces:
+        known = ", ".join(map.keyspaces) or "none yet"
         raise KeyspaceUnknown(f"there is no keyspace {keyspace!r}; existing keyspaces: {known}")
-    return {"keyspace": keyspace, **keyspaces[keyspace], **map.get("settings", {})}
+    return {"keyspace": keyspace, **unshaped(map.keyspaces[keyspace]), **map.settings}
 
 
 def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
@@ -274,18 +275,23 @@ async def shards_move(
     if (bool(group), bool(source), bool(to)) not in ((True, False, False), (False, True, True)):
         raise typer.BadParameter("specify either --group, or both --from and --to")
 
-    async def work(db: Client) -> dict[str, Any]:
+    async def work(db: Client) -> PublicMap:
         if group:
-            return await watched(call, db, db.move_shard(shard, group), group)
-        current = (await with_group(db, shard)).get("group", shard)
-        return await watched(call, db, move(db, shard, source or "", to or ""), current)
+            await watched(call, db, db.move_shard(shard, group), group)
+        else:
+            current = (await db.map()).group_of(shard)
+            await watched(call, db, move(db, shard, source or "", to or ""), current.id if current else shard)
+        return await db.map()
 
-    reply = await call.with_client(work)
-    call.out.document(reply)
+    map = await call.with_client(work)
+    if (holder := map.group_of(shard)) is None:
+        raise ShardUnknown(f"there is no shard {shard!r} any more; see `bus-kv shards list`")
+    moved = map.shard(shard)
+    call.out.document(unshaped(holder) | (unshaped(moved) if moved else {"group": holder.id}))
     if group:
-        call.out.line(f"shard {shard} is in group {group}, on {', '.join(reply['members'])}")
+        call.out.line(f"shard {shard} is in group {group}, on {', '.join(holder.members)}")
     else:
-        call.out.line(f"moved a replica of {whole_group(reply)} from {source} to {to}")
+        call.out.line(f"moved a replica of {whole_group(shard, holder.id)} from {source} to {to}")
 
 
 async def shards_transfer(
@@ -297,7 +303,7 @@ async def shards_transfer(
 
     - `bus-kv shards transfer s1 --to n2`
     """
-    reply = await call.admin("transfer", {"shard": shard, "to": to})
+    reply = shaped(await call.admin("transfer", {"shard": shard, "to": to}), ServedGroup)
     _print_roles(call, reply)
 
 
@@ -310,22 +316,21 @@ async def failover_run(call: Call, shard: ShardOrGroup) -> None:
     - `bus-kv failover run s1`
     - `bus-kv failover run g1 --json`
     """
-    reply = await call.admin("failover", {"shard": shard})
+    reply = shaped(await call.admin("failover", {"shard": shard}), ServedGroup)
     _print_roles(call, reply)
 
 
-def _print_roles(call: Call, shard: dict[str, Any]) -> None:
+def _print_roles(call: Call, shard: ServedGroup) -> None:
     call.out.document(shard)
-    roles = f"members {', '.join(shard['members'])}"
-    if shard["learners"]:
-        roles += f"; learners {', '.join(shard['learners'])}"
-    served = f"{whole_group(shard)} is served by {shard['primary']} under epoch {shard['epoch']}"
+    roles = f"members {', '.join(shard.members)}"
+    if shard.learners:
+        roles += f"; learners {', '.join(shard.learners)}"
+    served = f"{whole_group(shard.id, shard.group)} is served by {shard.primary} under epoch {shard.epoch}"
     call.out.line(f"{served}; {roles}")
 
 
-def whole_group(reply: dict[str, Any]) -> str:
+def whole_group(id: str, group: str) -> str:
     """Describe the group that a command acted on, including the shard if the user named one."""
-    id, group = reply["id"], reply["group"]
     return f"group {group}" if id == group else f"group {group} with shard {id}"
 
 
@@ -357,10 +362,10 @@ async def shards_delete(call: Call, shard: ShardId, force: Force = False) -> Non
     call.out.line(f"deleted shard {shard}{_deleted_keys_text(reply)}")
 
 
-def _deleted_keys_text(reply: dict[str, Any]) -> str:
-    if reply["keys"] is None:
+def _deleted_keys_text(reply: DeletedShard | DeletedKeyspace) -> str:
+    if reply.keys is None:
         return "; it was unavailable, so the number of keys is unknown"
-    return f" and its {reply['keys']:,} key(s)" if reply["keys"] else ""
+    return f" and its {reply.keys:,} key(s)" if reply.keys else ""
 
 
 async def shards_rebalance(
@@ -413,20 +418,16 @@ async def keyspaces_list(call: Call) -> None:
     - `bus-kv keyspaces list`
     """
     map = await call.with_client(lambda db: db.map())
-    keyspaces = [
-        {"keyspace": name, **settings, "shards": [s["id"] for s in map["shards"] if s["keyspace"] == name]}
-        for name, settings in map["keyspaces"].items()
-    ]
-    staged = map.get("staged", {})
-    for keyspace in keyspaces:
-        if keyspace["keyspace"] in staged:
-            keyspace["staged"] = staged[keyspace["keyspace"]]
+    keyspaces, rows = [], []
+    for name, settings in map.keyspaces.items():
+        shards, staged = [shard.id for shard in map.shards if shard.keyspace == name], map.staged.get(name)
+        keyspaces.append(
+            {"keyspace": name, **unshaped(settings), "shards": shards} | ({"staged": staged} if staged else {})
+        )
+        title = f"{name} (staged for {staged.target})" if staged else name
+        rows.append([title, settings.policy, settings.replication_factor, settings.consistency, len(shards)])
     call.out.document({"keyspaces": keyspaces})
-    columns = ["keyspace", "policy", "replication_factor", "consistency"]
-    rows = [[*(keyspace[name] for name in columns), len(keyspace["shards"])] for keyspace in keyspaces]
-    for row in rows:
-        row[0] += f" (staged for {staged[row[0]]['target']})" if row[0] in staged else ""
-    call.out.table([*columns, "shards"], rows)
+    call.out.table(["keyspace", "policy", "replication_factor", "consistency", "shards"], rows)
 
 
 async def keyspaces_create(
@@ -465,7 +466,7 @@ async def keyspaces_create(
         )
     )
     call.out.document(created)
-    call.out.line(f"created keyspace {name} with shards {ids_text(created['shards'])}")
+    call.out.line(f"created keyspace {name} with shards {ids_text(created.shards)}")
 
 
 async def keyspaces_delete(

@@ -128,8 +128,8 @@ async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool,
     async def take(db: Client) -> Manifest:
         backup = Backup(db, folder, call.out.warning)
         in_full = await backup.plan(keyspaces, full=full)
-        shards = {s["id"] for s in (await db.map())["shards"] if s["keyspace"] in in_full}
-        keys = sum(s["keys"] or 0 for s in (await db.stats())["shards"] if s["id"] in shards)
+        shards = {s.id for s in (await db.map()).shards if s.keyspace in in_full}
+        keys = sum(s.keys or 0 for s in (await db.stats()).shards if s.id in shards)
         with counting_bar(call, "rows") as show:
             return await backup.take(lambda rows: show(rows, keys))
 

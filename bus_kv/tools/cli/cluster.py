@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from bus_kv.protocol.codec import unshaped
 from bus_kv.tools.cli.command import Call
-from bus_kv.tools.cli.output import bound_text
+from bus_kv.tools.cli.output import bound_text, picked
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
+    from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
+    from bus_kv.protocol.status import ClusterStats, GroupStats, Health, ShardStats
 
 STATUS_GROUPS_MAX = 20
 _ROLES = ("state", "epoch", "primary", "members", "learners", "missing", "lag")
@@ -23,36 +26,28 @@ async def status(call: Call) -> None:
     """
     health, stats = await call.with_client(_health_and_stats)
     call.out.document({"health": health, "stats": stats})
-    reasons = "; ".join(health["reasons"]) or "every shard is served"
-    call.out.line(f"{health['status']}: {reasons}")
-    for warning in health.get("warnings", ()):
+    call.out.line(f"{health.status}: {'; '.join(health.reasons) or 'every shard is served'}")
+    for warning in health.warnings:
         call.out.line(f"warning: {warning}")
-    fields = {
-        "nodes": "total_nodes",
-        "healthy": "healthy_nodes",
-        "groups": "total_groups",
-        "shards": "total_shards",
-        "keys": "keys",
-        "bytes": "bytes",
-        "map version": "map_version",
-        "latency ms": "average_latency_ms",
-    }
-    call.out.table([*fields], [[stats[name] for name in fields.values()]])
-    _show_replicas(call, stats["groups"])
-    for suspect in stats["suspects"]:
-        ago_s = suspect["age_ms"] / 1000
-        call.out.line(f"suspected: {suspect['node']}, by {suspect['by']} {ago_s:,.1f} s ago: {suspect['reason']}")
+    counts = stats.total_nodes, stats.healthy_nodes, stats.total_groups, stats.total_shards, stats.keys, stats.bytes
+    columns = ["nodes", "healthy", "groups", "shards", "keys", "bytes", "map version", "latency ms"]
+    call.out.table(columns, [[*counts, stats.map_version, stats.average_latency_ms]])
+    _show_replicas(call, stats.groups)
+    for suspect in stats.suspects:
+        ago_s = suspect.age_ms / 1000
+        call.out.line(f"suspected: {suspect.node}, by {suspect.by} {ago_s:,.1f} s ago: {suspect.reason}")
 
 
-async def _health_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]:
+async def _health_and_stats(db: Client) -> tuple[Health, ClusterStats]:
     return await db.health(), await db.stats()
 
 
-def _show_replicas(call: Call, groups: list[dict[str, Any]]) -> None:
+def _show_replicas(call: Call, groups: list[GroupStats]) -> None:
     """Print one row per group. Groups that are under-replicated or have learners come first."""
-    healthy = [s for s in groups if not (s["under_replicated"] or _in_role(s, "learner"))]
-    degraded = [group for group in groups if group not in healthy]
-    rows = [_replicas_row(group) for group in [*degraded, *healthy][:STATUS_GROUPS_MAX]]
+    rows = []
+    for group in sorted(groups, key=lambda g: not (g.under_replicated or _learners(g)))[:STATUS_GROUPS_MAX]:
+        members = ",".join(replica.node for replica in group.replicas if replica.role != "learner")
+        rows.append([group.id, group.shards, group.primary, members, _learners(group), group.missing, _lags(group)])
     if rows:
         call.out.line()
         call.out.table(["group", "shards", "primary", "members", "learners", "missing", "lag"], rows)
@@ -60,28 +55,13 @@ def _show_replicas(call: Call, groups: list[dict[str, Any]]) -> None:
         call.out.note(f"to see all {len(groups)} groups, run bus-kv groups list")
 
 
-def _replicas_row(report: dict[str, Any]) -> list[Any]:
-    members = [replica["node"] for replica in report["replicas"] if replica["role"] != "learner"]
-    learners = ",".join(_in_role(report, "learner")) or None
-    return [
-        report["id"],
-        report["shards"],
-        report["primary"],
-        ",".join(members),
-        learners,
-        report.get("missing"),
-        _lag_text(report),
-    ]
+def _learners(group: GroupStats) -> str | None:
+    return ",".join(replica.node for replica in group.replicas if replica.role == "learner") or None
 
 
-def _in_role(report: dict[str, Any], role: str) -> list[str]:
-    return [replica["node"] for replica in report["replicas"] if replica["role"] == role]
-
-
-def _lag_text(report: dict[str, Any]) -> str | None:
+def _lags(group: GroupStats) -> str | None:
     """List the lagging replicas with their lag in operations. Return None if no lag is known."""
-    lags = [f"{r['node']} {r['lag']:,}" for r in report.get("replicas", ()) if r["lag"]]
-    return ", ".join(lags) or None
+    return ", ".join(f"{replica.node} {replica.lag:,}" for replica in group.replicas if replica.lag) or None
 
 
 async def shards_list(call: Call) -> None:
@@ -96,23 +76,17 @@ async def shards_list(call: Call) -> None:
     - `bus-kv shards list --json`
     """
     map, stats = await call.with_client(_map_and_stats)
-    reports = {report["id"]: report for report in stats["shards"]}
-    groups = {report["id"]: report for report in stats["groups"]}
-    shards = [
-        shard | _pick(reports.get(shard["id"], {}), *_NUMBERS, "hot") | _replication(groups.get(shard["group"], {}))
-        for shard in map["shards"]
-    ]
+    reports, groups = {s.id: s for s in stats.shards}, {group.id: group for group in stats.groups}
+    shards, rows = [], []
+    for shard in map.shards:
+        report, group = reports.get(shard.id), groups.get(shard.group)
+        shards.append(unshaped(shard) | picked(report, *_NUMBERS, "hot") | _replication(group))
+        bounds = [bound_text(bound, map.keyspaces[shard.keyspace].policy) for bound in (shard.start, shard.end)]
+        route = "->".join(filter(None, [shard.group, shard.to or shard.taker]))
+        hot = "hot" if report and report.hot else None
+        rows.append([shard.id, shard.keyspace, *bounds, route, *_cells(shard, group, report), hot])
     call.out.document({"shards": shards})
-    columns = ["id", "keyspace", "start", "end", "group", *_ROLES, *_NUMBERS, "hot"]
-    policies = {name: keyspace["policy"] for name, keyspace in map["keyspaces"].items()}
-    call.out.table(columns, [_shard_row(shard, policies[shard["keyspace"]]) for shard in shards])
-
-
-def _shard_row(shard: dict[str, Any], policy: str) -> list[Any]:
-    bounds = [bound_text(shard[name], policy) for name in ("start", "end")]
-    hot = "hot" if shard["hot"] else None
-    groups = "->".join(filter(None, [shard["group"], shard.get("to") or shard.get("taker")]))
-    return [shard["id"], shard["keyspace"], *bounds, groups, *_cells(shard), hot]
+    call.out.table(["id", "keyspace", "start", "end", "group", *_ROLES, *_NUMBERS, "hot"], rows)
 
 
 async def groups_list(call: Call) -> None:
@@ -125,43 +99,38 @@ async def groups_list(call: Call) -> None:
     - `bus-kv groups list --json`
     """
     map, stats = await call.with_client(_map_and_stats)
-    reports = {report["id"]: report for report in stats["groups"]}
-    groups = []
-    for group in map["groups"]:
-        report = reports.get(group["id"], {})
-        groups.append(group | _pick(report, "shards", *_NUMBERS) | _replication(report))
+    reports = {report.id: report for report in stats.groups}
+    groups, rows = [], []
+    for group in map.groups:
+        report = reports.get(group.id)
+        groups.append(unshaped(group) | picked(report, "shards", *_NUMBERS) | _replication(report))
+        rows.append([group.id, report and report.shards, *_cells(group, report, report)])
     call.out.document({"groups": groups})
-    rows = [[group["id"], group["shards"], *_cells(group)] for group in groups]
     call.out.table(["id", "shards", *_ROLES, *_NUMBERS], rows)
 
 
-def _pick(report: dict[str, Any], *names: str) -> dict[str, Any]:
-    return {name: report.get(name) for name in names}
+def _replication(report: GroupStats | None) -> dict[str, object]:
+    replicas = report.replicas if report else []
+    return picked(report, "members_wanted", "missing", "under_replicated") | {"replicas": replicas}
 
 
-def _replication(report: dict[str, Any]) -> dict[str, Any]:
-    replicas = report.get("replicas", [])
-    return _pick(report, "members_wanted", "missing", "under_replicated") | {"replicas": replicas}
-
-
-def _cells(listed: dict[str, Any]) -> list[Any]:
+def _cells(
+    listed: PublicShard | PublicGroup, group: GroupStats | None, report: ShardStats | GroupStats | None
+) -> list[object]:
     """Return the columns `_ROLES` and `_NUMBERS` for a shard or a group."""
-    members, missing = listed["members"], listed["missing"]
-    roles = [",".join(members), ",".join(listed["learners"]) or None, missing, _lag_text(listed)]
-    state = [listed[name] for name in ("state", "epoch", "primary")]
-    return [*state, *roles, *(listed[name] for name in _NUMBERS)]
+    roles = listed.state, listed.epoch, listed.primary, ",".join(listed.members), ",".join(listed.learners) or None
+    return [*roles, group and group.missing, group and _lags(group), *picked(report, *_NUMBERS).values()]
 
 
 async def nodes_list(call: Call) -> None:
     """List the nodes with their releases and their replica and operation counts."""
     map, stats = await call.with_client(_map_and_stats)
-    reports = {report["id"]: report for report in stats["nodes"]}
-    reported = ("replicas", "operations", "version")
-    nodes = [node | _pick(reports.get(node["id"], {}), *reported) for node in map["nodes"]]
+    reports = {report.id: report for report in stats.nodes}
+    nodes = [unshaped(node) | picked(reports.get(node.id), "replicas", "operations", "version") for node in map.nodes]
     call.out.document({"nodes": nodes})
     columns = ["id", "state", "zone", "weight", "replicas", "operations", "release", "incarnation"]
     call.out.table(columns, [[node[name] for name in columns] for node in nodes])
 
 
-async def _map_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]:
+async def _map_and_stats(db: Client) -> tuple[PublicMap, ClusterStats]:
     return await db.map(), await db.stats()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.client.admin import staged_in
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.runtime.process import FAILED, OK
@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.client.client import Client
-    from bus_kv.client.results import StagedKeyspace
+    from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
+    from bus_kv.protocol.status import ClusterStats, Health
 
 COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""
@@ -75,13 +76,13 @@ async def _examine(db: Client) -> list[Finding]:
         _nodes(stats),
         *await _coordinator(db),
         await _serving(db, health, map),
-        *[_limit(text) if text.startswith("NATS") else _floor(text) for text in health.get("warnings", ())],
+        *[_limit(text) if text.startswith("NATS") else _floor(text) for text in health.warnings],
         *_keyspaces(map),
-        _members(stats, health["serving"]),
+        _members(stats, health.serving),
         _zones(stats),
         *_payload(health),
         *_moves(map),
-        *[_staged(keyspace) for keyspace in staged_in(map)],
+        *[_staged(name, staging) for name, staging in map.staged.items()],
     ]
 
 
@@ -94,17 +95,17 @@ def _limit(warning: str) -> Finding:
     return Finding("subscriptions", True, warning, advice)
 
 
-def _payload(health: dict[str, Any]) -> list[Finding]:
-    found = "; ".join([text for text in health["reasons"] if text.startswith("max_payload")])
+def _payload(health: Health) -> list[Finding]:
+    found = "; ".join([text for text in health.reasons if text.startswith("max_payload")])
     advice = "give all NATS servers, accounts and users the same max_payload"
     return [Finding("payload", False, found, advice)] if found else []
 
 
-def _nodes(stats: dict[str, Any]) -> Finding:
-    troubles = [f"{node['id']} {node['trouble']}" for node in stats["nodes"] if node["trouble"]]
-    drains = [n for n in stats["nodes"] if n["state"] in ("draining", "drained")]
-    others = "".join([f", {node['id']} is {node['state']}" for node in drains])
-    found = f"{stats['healthy_nodes']} of {stats['total_nodes']} are up{others}"
+def _nodes(stats: ClusterStats) -> Finding:
+    troubles = [f"{node.id} {node.trouble}" for node in stats.nodes if node.trouble]
+    drains = [n for n in stats.nodes if n.state in ("draining", "drained")]
+    others = "".join([f", {node.id} is {node.state}" for node in drains])
+    found = f"{stats.healthy_nodes} of {stats.total_nodes} are up{others}"
     if not troubles:
         return Finding("nodes", True, found)
     advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
@@ -154,16 +155,16 @@ def _recovered(groups: dict[str, int]) -> list[Finding]:
     return [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
 
 
-async def _serving(db: Client, health: dict[str, Any], map: dict[str, Any]) -> Finding:
-    if health["serving"]:
+async def _serving(db: Client, health: Health, map: PublicMap) -> Finding:
+    if health.serving:
         return Finding("service", True, "every shard is served")
-    found = "; ".join(health["reasons"])
+    found = "; ".join(health.reasons)
     try:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
             plan = await db.admin("recover", {})
     except (BusKVError, TimeoutError):
         return Finding("service", False, found, "check again shortly")
-    if not plan["lost"] and health.get("below_floor"):
+    if not plan["lost"] and health.below_floor:
         return Finding("service", False, found, _REACH_FLOOR)
     if not plan["lost"]:
         return Finding("service", False, found, "the cluster is recovering: check again shortly")
@@ -174,20 +175,20 @@ async def _serving(db: Client, health: dict[str, Any], map: dict[str, Any]) -> F
     return Finding("service", False, found, advice + ", then ".join(steps))
 
 
-def _steps_to_restore(plan: dict[str, Any], map: dict[str, Any]) -> list[str]:
+def _steps_to_restore(plan: dict[str, Any], map: PublicMap) -> list[str]:
     """Return the commands that bring back the groups of which no replica is left. They spare other keyspaces."""
     gone = [group["group"] for group in plan["groups"] if group["lost"] and not group["copies"]]
-    keyspaces = {shard["keyspace"] for shard in map["shards"] if shard["group"] in gone}
-    options = "".join([f" --keyspace {name}" for name in sorted(keyspaces - {*map.get("staged", ())})])
+    keyspaces = {shard.keyspace for shard in map.shards if shard.group in gone}
+    options = "".join([f" --keyspace {name}" for name in sorted(keyspaces - map.staged.keys())])
     restore = [f"`bus-kv restore FOLDER --replace{options}`"] if options else []
     return [*[f"`bus-kv shards delete {id} --force`" for id in gone], *restore]
 
 
-def _keyspaces(map: dict[str, Any]) -> list[Finding]:
+def _keyspaces(map: PublicMap) -> list[Finding]:
     """Report the keys that have no owner. An operator may leave a gap on purpose, so that is only a note."""
-    shards: dict[str, list[dict[str, Any]]] = {name: [] for name in map["keyspaces"]}
-    for shard in map["shards"]:
-        shards[shard["keyspace"]].append(shard)
+    shards: dict[str, list[PublicShard]] = {name: [] for name in map.keyspaces}
+    for shard in map.shards:
+        shards[shard.keyspace].append(shard)
     findings = []
     if empty := [name for name, own in shards.items() if not own]:
         found = f"without a shard, so every request gets NO_SHARD: {ids_text(empty)}"
@@ -203,55 +204,56 @@ def _keyspaces(map: dict[str, Any]) -> list[Finding]:
     return findings
 
 
-def _has_gap(shards: list[dict[str, Any]]) -> bool:
+def _has_gap(shards: list[PublicShard]) -> bool:
     """`shards` are those of one keyspace, in key order."""
-    return [b"", *[s["end"] for s in shards]] != [*[s["start"] for s in shards], None]
+    return [b"", *[s.end for s in shards]] != [*[s.start for s in shards], None]
 
 
-def _members(stats: dict[str, Any], is_serving: bool) -> Finding:
-    short = [group for group in stats["groups"] if group["under_replicated"]]
+def _members(stats: ClusterStats, is_serving: bool) -> Finding:
+    short = [group for group in stats.groups if group.under_replicated]
     if not short:
         return Finding("members", True, "every group is fully replicated")
-    names = ", ".join(group["id"] for group in short[:10])
-    found = f"{len(short)} of {stats['total_groups']} groups are under-replicated: {names}"
+    names = ", ".join(group.id for group in short[:10])
+    found = f"{len(short)} of {stats.total_groups} groups are under-replicated: {names}"
     advice = "members are added automatically if enough nodes are up: see bus-kv groups list"
     if not is_serving:
         advice = "a group that has stopped gets no members: follow the advice for service first"
     return Finding("members", False, found, advice)
 
 
-def _moves(map: dict[str, Any]) -> list[Finding]:
-    moving = [shard["id"] for shard in map["shards"] if "to" in shard]
+def _moves(map: PublicMap) -> list[Finding]:
+    moving = [shard.id for shard in map.shards if shard.to is not None]
     found = f"moving to another group: {ids_text(moving)}"
     advice = "a move needs a coordinator and both groups: see bus-kv operations list"
     return [Finding("moves", True, found, advice)] if moving else []
 
 
-def _staged(keyspace: StagedKeyspace) -> Finding:
+def _staged(name: str, staging: PublicStaging) -> Finding:
     """Report a staged keyspace. Only the operator knows whether its restore is still running."""
-    if keyspace.is_revealing:
-        found = f"{keyspace.name} is becoming {keyspace.target}, whose requests wait"
+    if staging.revealing:
+        found = f"{name} is becoming {staging.target}, whose requests wait"
         advice = "this needs a coordinator and the groups of both keyspaces: check again shortly"
         return Finding("restore", False, found, advice)
-    found = f"{keyspace.name} was staged for {keyspace.target} {keyspace.age_s // 60:,.0f} min ago"
-    advice = f"if no restore is running: bus-kv keyspaces delete {keyspace.name} --force"
+    age_s = max(time.time() - staging.since_ms / 1000, 0)
+    found = f"{name} was staged for {staging.target} {age_s // 60:,.0f} min ago"
+    advice = f"if no restore is running: bus-kv keyspaces delete {name} --force"
     return Finding("restore", True, found, advice)
 
 
-def _zones(stats: dict[str, Any]) -> Finding:
+def _zones(stats: ClusterStats) -> Finding:
     """Check for replicas that share a zone although a node in an unused zone is available."""
-    zones = {node["id"]: node["zone"] for node in stats["nodes"]}
-    available = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {None}
+    zones = {node.id: node.zone for node in stats.nodes}
+    available = {n.zone for n in stats.nodes if n.state == "up" and not n.trouble} - {None}
     sharing: list[str] = []
-    for group in stats["groups"]:
-        members = [r["node"] for r in group["replicas"] if r["role"] != "learner"]
+    for group in stats.groups:
+        members = [r.node for r in group.replicas if r.role != "learner"]
         used = [zone for node in members if (zone := zones.get(node))]
         if len({*used}) < len(used) and available - {*used}:
-            sharing.append(group["id"])
+            sharing.append(group.id)
     if not sharing:
         return Finding("zones", True, "replicas span as many zones as possible")
     names = ", ".join(sharing[:10])
-    found = f"replicas share a zone in {len(sharing)} of {stats['total_groups']} groups: {names}"
+    found = f"replicas share a zone in {len(sharing)} of {stats.total_groups} groups: {names}"
     advice = "the balancer fixes this; if auto_balance is off, run bus-kv shards rebalance"
     return Finding("zones", False, found, advice)
 
@@ -304,7 +306,7 @@ async def recover(
         call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
 
 
-def _print_plan(call: Call, found: dict[str, Any], map: dict[str, Any]) -> None:
+def _print_plan(call: Call, found: dict[str, Any], map: PublicMap) -> None:
     rows = [
         [
             s["group"],

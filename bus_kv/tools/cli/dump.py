@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bus_kv.client.admin import min_copies_for, visible_keyspaces
+from bus_kv.client.admin import min_copies_for
 from bus_kv.client.queries import pages
 from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
-from bus_kv.protocol.codec import unshaped
+from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
@@ -132,17 +132,17 @@ async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | 
 
 async def _contents(db: Client, names: list[str] | None) -> Contents:
     map = await db.map()
-    shards = Counter(shard["keyspace"] for shard in map["shards"])
+    shards = Counter(shard.keyspace for shard in map.shards)
     keyspaces = {}
-    for name in names or visible_keyspaces(map):
-        if name not in map["keyspaces"]:
+    for name in names or map.visible_keyspaces:
+        if name not in map.keyspaces:
             raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
-        known = map["keyspaces"][name]
-        count = shards[name] if known["policy"] == "hash" else None
-        keyspaces[name] = Settings(known["policy"], known["replication_factor"], known["consistency"], count)
-    wanted = {shard["id"] for shard in map["shards"] if shard["keyspace"] in keyspaces}
+        known = map.keyspaces[name]
+        count = shards[name] if known.policy == "hash" else None
+        keyspaces[name] = shaped(unshaped(known) | {"shards": count}, Settings)
+    wanted = {shard.id for shard in map.shards if shard.keyspace in keyspaces}
     stats = await db.stats()
-    estimate = sum(shard["keys"] or 0 for shard in stats["shards"] if shard["id"] in wanted)
+    estimate = sum(shard.keys or 0 for shard in stats.shards if shard.id in wanted)
     return Contents(keyspaces, estimate or None)
 
 
@@ -166,7 +166,7 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, Settings
             )
         keyspaces = dict(zip([rename], keyspaces.values(), strict=False))
     map = await db.map()
-    existing = map["keyspaces"]
+    existing = map.keyspaces
     for name, settings in keyspaces.items():
         factor, level = settings.replication_factor, settings.consistency
         if name not in existing:
@@ -180,7 +180,7 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, Settings
             )
             call.out.note(f"created keyspace {name}")
             continue
-        now, changes = existing[name], {"replication_factor": factor, "consistency": level}
+        now, changes = unshaped(existing[name]), {"replication_factor": factor, "consistency": level}
         is_initial = name == "default" and now.items() >= unshaped(Keyspace().public()).items()
         if is_initial and now | changes != now and not [e async for e in db.scan(limit=1)]:
             with contextlib.suppress(Forbidden, PreconditionFailed):

@@ -216,7 +216,7 @@ class _Loader:
 
     async def run(self, db: Client) -> None:
         """Load the file. Raises RowsError, BusKVError, or CommandFailed if the progress cannot be saved."""
-        shape = replace(self.shape, value_bytes_max=(await db.health())["value_bytes_max"])
+        shape = replace(self.shape, value_bytes_max=(await db.health()).value_bytes_max)
         file: RowFile
         dump = None
         if self.kind is Format.JSONL and shape.is_plain:
@@ -224,8 +224,8 @@ class _Loader:
             if dump.contents is not None:
                 keyspaces = dump.contents.keyspaces
                 await create_keyspaces(self.call, db, keyspaces, self.where["keyspace"])
-                known = (await db.map())["keyspaces"]
-                self._at_quorum = {name for name in known if known[name]["consistency"] == "one"}
+                known = (await db.map()).keyspaces
+                self._at_quorum = {name for name in known if known[name].consistency == "one"}
         else:
             wanted = None if shape.json_value else shape.wanted()
             file = await self._read(lambda: open_rows(self.stream, self.kind, wanted))

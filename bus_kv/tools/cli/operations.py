@@ -83,7 +83,7 @@ async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
     """
     reply = await call.admin("cancel", {"shard": shard})
     call.out.document(reply)
-    call.out.line(f"{whole_group(reply)} stays as it is")
+    call.out.line(f"{whole_group(reply['id'], reply['group'])} stays as it is")
 
 
 async def explain_failover(

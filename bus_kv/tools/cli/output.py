@@ -8,8 +8,10 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from bus_kv.errors import ErrorBody
-from bus_kv.protocol.codec import to_json
+from bus_kv.protocol.codec import to_json, unshaped
 from bus_kv.protocol.ranges import HASH_BYTES
 
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ class Output:
         """Print a document in JSON mode. Bytes become text, or base64 under `<name>_b64`."""
         if self.as_json:
             indent = 2 if sys.stdout.isatty() else None
-            text = json.dumps(to_json(value), ensure_ascii=False, indent=indent, default=asdict)
+            text = json.dumps(to_json(value), ensure_ascii=False, indent=indent, default=_fields)
             print(text, flush=True)
 
     def line(self, text: str = "") -> None:
@@ -62,6 +64,15 @@ class Output:
         else:
             message = " ".join(body["message"].split())
             self.warning(f"{body['code']}: {message}")
+
+
+def _fields(value: Any) -> object:
+    return to_json(unshaped(value)) if isinstance(value, Struct) else asdict(value)
+
+
+def picked(record: Struct | None, *names: str) -> dict[str, object]:
+    """Return some fields of a record for a JSON document. Without a record they are None."""
+    return {name: record and getattr(record, name) for name in names}
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError, ShardUnavailable
+from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.status import ClusterStats
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
@@ -68,12 +70,12 @@ def phase_bar(call: Call) -> Iterator[Callable[[str, float], None]]:
 async def operations_of(db: Client) -> list[dict[str, Any]]:
     map = await db.map()
     # Always ask the same node. Nodes get heartbeats at different times, so progress could seem to go backward.
-    node = next((node["id"] for node in map["nodes"] if node["state"] == "up"), "")
+    node = next((node.id for node in map.nodes if node.state == "up"), "")
     try:
-        stats = await db.call("stats", {}, node=node)
+        stats = shaped(await db.call("stats", {}, node=node), ClusterStats)
     except ShardUnavailable:
         stats = await db.stats()
-    return [*operations_in(map, {report["id"]: report for report in stats["groups"]})]
+    return [*operations_in(unshaped(map), {report.id: unshaped(report) for report in stats.groups})]
 
 
 async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: str) -> T:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.client.admin import visible_keyspaces
 from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.watch import FROM_BEGINNING
@@ -212,7 +211,7 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
     """Show the newest operations, then watch every keyspace until cancelled. `wanted` filters by columns."""
     watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=PATIENCE_S)
     # The watches begin before the query, so nothing falls between them. Both may have an operation.
-    watches = {name: await watch(keyspace=name) for name in visible_keyspaces(await db.map())}
+    watches = {name: await watch(keyspace=name) for name in (await db.map()).visible_keyspaces}
     rows = await _newest(db, query)
     seen = {(row["epoch"], row["seq"]) for row in rows}
 
@@ -246,7 +245,7 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
             for name in [name for name, task in tasks.items() if task.done()]:
                 tasks.pop(name).result()
             with suppress(BusyError):  # the watches report an outage
-                names = visible_keyspaces(await db.call("map", {"cached": True}))
+                names = (await db.map(cached=True)).visible_keyspaces
     finally:
         for task in tasks.values():
             task.cancel()

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from bus_kv.client.admin import why_not_ready
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.shard_map import majority
+from bus_kv.protocol.status import Health
 from bus_kv.tools.cli.command import Call, CommandFailed
 from bus_kv.tools.cli.output import ids_text
 
@@ -18,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bus_kv.client.client import Client
+    from bus_kv.protocol.public_map import PublicMap
 
 POLL_S = 0.5
 REQUEST_TIMEOUT_S = 3.0
@@ -76,15 +80,15 @@ def coordinators_in(status: dict[str, Any]) -> list[str]:
     return [p["id"] for p in status["processes"] if p["role"] == "coordinator"]
 
 
-def _warnings(map: dict[str, Any]) -> Iterator[str]:
+def _warnings(map: PublicMap) -> Iterator[str]:
     """Yield what stopping a node interrupts although all nodes are ready."""
-    if lone := [f"{g['id']} on {g['primary']}" for g in map["groups"] if len(g["members"]) == 1]:
+    if lone := [f"{g.id} on {g.primary}" for g in map.groups if len(g.members) == 1]:
         yield f"while its only member is stopped, a group does not serve: {ids_text(lone)}"
-    groups = [g for g in map["groups"] if 1 < len(g["members"]) <= majority(g["replication_factor"])]
+    groups = [g for g in map.groups if 1 < len(g.members) <= majority(g.replication_factor)]
     if groups:
-        names = ids_text([group["id"] for group in groups])
+        names = ids_text([group.id for group in groups])
         yield f"while a member is stopped, these groups have no majority for QUORUM: {names}"
-    if strict := [name for name, k in map["keyspaces"].items() if k["consistency"] == "all"]:
+    if strict := [name for name, k in map.keyspaces.items() if k.consistency == "all"]:
         names = ids_text(strict)
         yield f"while a node is stopped, writes to these keyspaces get CONSISTENCY_NOT_MET: {names}"
 
@@ -92,12 +96,12 @@ def _warnings(map: dict[str, Any]) -> Iterator[str]:
 async def _reasons(db: Client, only: str | None, coordinators: int) -> list[str]:
     """Return what there is to wait for. Raises Forbidden."""
     if only is not None:
-        return await _reasons_of(db, only)
+        return await _reasons_of(db, only, "membership")
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             await db.admin("check", {})
             map = await db.map()
-            if coordinators > 1 and map["nodes"]:
+            if coordinators > 1 and map.nodes:
                 running = coordinators_in(await db.admin("upgrade", {}))
                 if len(running) < coordinators:
                     count = f"{len(running)} of {coordinators}"
@@ -106,22 +110,19 @@ async def _reasons(db: Client, only: str | None, coordinators: int) -> list[str]
         raise
     except (BusKVError, TimeoutError):
         return ["no coordinator is active, or no node is running"]
-    ids = [node["id"] for node in map["nodes"] if node["state"] != "drained"]
+    ids = [node.id for node in map.nodes if node.state != "drained"]
     if not ids:
         return ["the cluster has no shards yet"]
-    found = await asyncio.gather(*[_reasons_of(db, id, needs_service=True) for id in ids])
+    found = await asyncio.gather(*[_reasons_of(db, id, "service") for id in ids])
     # Every node reports the same groups that do not serve.
     return [*dict.fromkeys(reason for own in found for reason in own)]
 
 
-async def _reasons_of(db: Client, node: str, needs_service: bool = False) -> list[str]:
+async def _reasons_of(db: Client, node: str, needs: Literal["membership", "service"]) -> list[str]:
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            health = await db.call("health", {}, node=node)
+            return why_not_ready(shaped(await db.call("health", {}, node=node), Health), needs)
     except (Forbidden, MalformedRequest):
         raise
     except (BusKVError, TimeoutError):
         return [f"node {node} does not answer"]
-    reasons = [f"node {node}: {reason}" for reason in health["not_ready"]]
-    # Readiness ignores a group that has stopped.
-    return reasons or (health["reasons"] if needs_service and not health["serving"] else [])

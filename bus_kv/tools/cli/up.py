@@ -113,7 +113,7 @@ async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -
         call.out.warning(str(error))
     call.out.document(
         {
-            "status": health["status"],
+            "status": health.status,
             "nats": _server_urls(cluster),
             "root": cluster.connection.root,
             "data": str(cluster.folder),
@@ -122,7 +122,7 @@ async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -
             **({"traces": jaeger_url} if jaeger_url else {}),
         }
     )
-    call.out.line(f"healthy    {health['nodes']} nodes, {health['shards']} shard(s)")
+    call.out.line(f"healthy    {health.nodes} nodes, {health.shards} shard(s)")
     if console_url:
         call.out.line(f"console    {console_url}")
     if jaeger_url:

@@ -15,7 +15,7 @@ SILENT_ROUNDS_MIN = 5
 
 async def main(step: str, *pods: str) -> None:
     async with bus_kv.connect() as db:
-        nodes = [node["id"] for node in (await db.map())["nodes"] if node["id"] in pods]
+        nodes = [node.id for node in (await db.map()).nodes if node.id in pods]
         if step == "drain":
             # Start all drains first, so that no replica moves to a node that leaves too.
             for node in nodes:

@@ -29,7 +29,7 @@ def db() -> Iterator[DistributedKVDB]:
     """A client with a private cluster of one node. Each test has its own keys."""
     with DistributedKVDB() as db:
         db.initialize("node1")
-        assert db.stats()["keys"] == 0
+        assert db.stats().keys == 0
         db.create_shard("all")  # the cluster has no shard yet
         yield db
 
@@ -53,7 +53,7 @@ def test_a_change_is_in_effect_when_the_call_returns() -> None:
         assert db.get("k1").text == "one"
         db.set_replication_factor(2)
         db.promote_replica_to_primary("s1", source)
-        assert db.map()["shards"][0]["primary"] == source
+        assert db.map().shards[0].primary == source
         # Health is the view of any one node, and needs a reply from the other within 0.5 s.
         deadline_s = time.monotonic() + DEADLINE_S
         while not db.is_cluster_healthy():
@@ -63,7 +63,7 @@ def test_a_change_is_in_effect_when_the_call_returns() -> None:
         assert [db.get_shard_for_key(key) for key in ("k4", "k5")] == ["s1", upper]
         db.rebalance_shards()
         db.move_shard(upper, "apart")
-        assert db.map()["shards"][-1]["group"] == "apart"
+        assert db.map().shards[-1].group == "apart"
         db.delete_shard(upper, force=True)
         with pytest.raises(NoShard):
             db.get("k5")
@@ -91,7 +91,7 @@ def test_the_blocking_client_has_all_methods_of_the_asyncio_client() -> None:
         "open",
         "has_met_a_node",
         "leave_transaction",
-        *("stage_keyspace", "reveal_keyspaces", "staged_keyspaces"),
+        *("stage_keyspace", "reveal_keyspaces"),
     }  # internal to `initialize`, commands, transactions and restores
     lacks = {name for name in dir(Client) if name[0] != "_" and not hasattr(DistributedKVDB, name)}
     assert lacks == own
@@ -182,7 +182,7 @@ def test_a_write_that_was_interrupted_does_not_undo_the_next_one() -> None:
     with LocalCluster() as cluster, DistributedKVDB() as db:
         db.initialize(servers=cluster.url)
         db.put_many(dict.fromkeys(keys, "0"))
-        primary = db.map()["shards"][0]["primary"]
+        primary = db.map().shards[0].primary
         cluster.pause(primary)
         before = signal.signal(signal.SIGALRM, interrupt)
         try:
@@ -247,8 +247,8 @@ def test_a_second_node_restores_the_majority_unless_the_user_has_lowered_it(
 ) -> None:
     with LocalCluster(nodes=1, knobs=knobs) as cluster, DistributedKVDB() as db:
         db.initialize(servers=cluster.url)
-        assert db.map()["keyspaces"]["default"]["min_copies"] == 1
+        assert db.map().keyspaces["default"].min_copies == 1
         db.create_keyspace("wide", replication_factor=5, min_copies=1)
         cluster.add_node()
-        assert db.map()["keyspaces"]["default"].get("min_copies") == afterwards
+        assert db.map().keyspaces["default"].min_copies == afterwards
         db.put("k", "two nodes are no majority of five", keyspace="wide")

@@ -53,7 +53,7 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
     async with cluster_on(nats_url, folder, groups_at=["m"], **NO_DETECTION) as cluster:
         async with bus_kv.connect(cluster.url, root=cluster.root) as db:
             created = await db.create_keyspace(KEYSPACE, split_at=["m"], group="g1")
-            await db.move_shard(created["shards"][1], group="g2")
+            await db.move_shard(created.shards[1], group="g2")
         await cluster.wait_healthy()
         yield cluster
 

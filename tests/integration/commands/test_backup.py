@@ -218,7 +218,7 @@ async def test_a_full_backup_outlasts_writes_and_a_move_during_its_export(
     kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, policy: str
 ):
     space, other = unique("space"), unique("group")
-    (shard,) = (await kv.create_keyspace(space, policy=policy, shards=1 if policy == "hash" else None))["shards"]
+    (shard,) = (await kv.create_keyspace(space, policy=policy, shards=1 if policy == "hash" else None)).shards
     expected = {b"k%04d" % i: os.urandom(1000) for i in range(3000)}
     await kv.put_many(expected, keyspace=space)
     call, chunks = kv.call, []
@@ -287,11 +287,11 @@ async def test_a_restore_outlasts_a_move_and_the_death_of_a_primary(
         async def disturb(verb: str, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
             reply = await call(verb, fields, **options)
             if verb == "import" and next(sent) == 2:
-                (shard,) = [s for s in (await db.map())["shards"] if s["keyspace"] == fields["keyspace"]]
-                await db.move_shard(shard["id"], "taker")
-                (group,) = [g for g in (await db.map())["groups"] if g["id"] == "taker"]
+                (shard,) = [s for s in (await db.map()).shards if s.keyspace == fields["keyspace"]]
+                await db.move_shard(shard.id, "taker")
+                (group,) = [g for g in (await db.map()).groups if g.id == "taker"]
                 await call(verb, fields)
-                cluster.kill(group["primary"])
+                cluster.kill(group.primary)
                 raise OutcomeUnknown("the reply was lost")
             return reply
 
@@ -350,8 +350,8 @@ async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     await ok(shared, "restore", tmp_path, "--at", first["time"], "--as", copy)
     assert await contents(kv, copy) == at_first
     map = await kv.map()
-    assert map["keyspaces"][copy] == map["keyspaces"][name]
-    bounds = [[s["start"] for s in map["shards"] if s["keyspace"] == own] for own in (name, copy)]
+    assert map.keyspaces[copy] == map.keyspaces[name]
+    bounds = [[s.start for s in map.shards if s.keyspace == own] for own in (name, copy)]
     assert bounds[0] == bounds[1]
 
     stale = (await kv.put("n", "a mistake", keyspace=name)).version
@@ -363,7 +363,7 @@ async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     assert await contents(kv, name) == at_second
     later = (await kv.put("n", "later", keyspace=name)).version
     assert (later or (0, 0)) > (stale or (0, 0))
-    assert await kv.staged_keyspaces() == []
+    assert (await kv.map()).staged == {}
 
 
 @pytest.mark.slow
@@ -419,7 +419,7 @@ async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_ta
     with pytest.raises(bus_kv.OutcomeUnknown if is_late else asyncio.CancelledError):
         await task
     assert (await kv.get("a", keyspace=space)).text == ("old" if is_late else "new")
-    assert await kv.staged_keyspaces() == []
+    assert (await kv.map()).staged == {}
 
 
 @pytest.mark.slow
@@ -499,8 +499,8 @@ async def test_a_damaged_file_is_named_and_nothing_is_restored_from_it(
         assert (restored.code, path in restored.err) == (1, True)
         if damage is remove:
             assert (await ok(shared, "backup", copy, "--keyspace", space))["kind"] == "full"
-    assert "never" not in (await kv.map())["keyspaces"]
-    assert await kv.staged_keyspaces() == []
+    assert "never" not in (await kv.map()).keyspaces
+    assert (await kv.map()).staged == {}
 
     await kv.put("k2", "newest", keyspace=space)
     last = await back_up(kv, folder, space)

@@ -60,9 +60,9 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
         loaded = await target.command("load", str(file), "--json")
         assert (loaded.code, loaded.err, loaded.document()["rows"]) == (0, "", 306)
         map = await copy.map()
-        assert map["keyspaces"] == (await db.map())["keyspaces"]
-        assert [shard["keyspace"] for shard in map["shards"]].count("users") == 3
-        for keyspace in map["keyspaces"]:
+        assert map.keyspaces == (await db.map()).keyspaces
+        assert [shard.keyspace for shard in map.shards].count("users") == 3
+        for keyspace in map.keyspaces:
             assert await contents(copy, keyspace) == await contents(db, keyspace)
         # SQL reads the flushed state, and a watch the recent changes.
         query = "SELECT key_text, expires_at FROM kv WHERE expires_at IS NOT NULL ORDER BY ALL"

@@ -130,7 +130,7 @@ async def test_every_page_works_with_a_thousand_shards(nats_url: str, tmp_path: 
         await db.create_keyspace("shop", split_at=keys[1:])
         await cluster.wait_healthy()
         await db.put_many({f"k700/{i}": "x" for i in range(300)}, keyspace="shop")
-        ids = [shard["id"] for shard in (await db.map())["shards"]]
+        ids = [shard.id for shard in (await db.map()).shards]
         fullest = ids[701]  # `default` has the first shard
 
         async with page_of(browser, url) as page:

@@ -81,7 +81,7 @@ async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_pat
         await reload(nats_server, 8 * MB)
         async with bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db:
             await check_small_requests(db)
-            assert "max_payload of this client is 8388608" in (await db.health())["reasons"][-1]
+            assert "max_payload of this client is 8388608" in (await db.health()).reasons[-1]
             large, small = await asyncio.gather(
                 db.put("large", b"v" * (MB - 9000)), db.put("small", "v"), return_exceptions=True
             )

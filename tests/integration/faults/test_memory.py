@@ -23,7 +23,7 @@ async def test_a_full_index_refuses_only_new_keys_until_some_are_deleted(nats_ur
     ):
 
         async def is_reported() -> bool:
-            return any("n1 has no memory for new keys" in reason for reason in (await db.health())["reasons"])
+            return any("n1 has no memory for new keys" in reason for reason in (await db.health()).reasons)
 
         async def fill() -> None:
             for number in range(200):
@@ -59,4 +59,4 @@ async def test_values_of_a_megabyte_survive_checkpoints_and_a_crash(nats_url: st
         assert {entry.key: sha256(entry.value or b"").hexdigest() async for entry in db.scan()} == digests
         await db.put("000", "x")
         assert [len(past.value or b"") async for past in db.history("000")] == [1, 1_000_000]
-        assert (await db.health())["reasons"] == []
+        assert (await db.health()).reasons == []

@@ -36,17 +36,17 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: 
         writers = [asyncio.create_task(write(db, written, stop)) for _ in range(2)]
 
         async def replicas() -> Counter[str]:
-            groups: list[dict[str, Any]] = (await db.map())["groups"]
-            if any("move" in group or group["learners"] for group in groups):
+            groups = (await db.map()).groups
+            if any(group.move or group.learners for group in groups):
                 return Counter()
-            return Counter(node for group in groups for node in group["members"])
+            return Counter(node for group in groups for node in group.members)
 
         async def is_filled() -> bool:
             counts = await replicas()
             return bool(counts) and counts["n4"] >= min(counts.values()) >= 3
 
         async def is_drained() -> bool:
-            nodes = {node["id"]: node["state"] for node in (await db.map())["nodes"]}
+            nodes = {node.id: node.state for node in (await db.map()).nodes}
             return nodes["n1"] == "drained" and (await replicas())["n1"] == 0
 
         cluster.start_node("n4")
@@ -82,8 +82,8 @@ async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_w
         writers = [asyncio.create_task(write(db, written, stop)) for _ in range(2)]
 
         async def has_grown() -> bool:
-            groups = (await db.map())["groups"]
-            led = [g["id"] for g in groups if g["primary"] == "n4" and "move" not in g]
+            groups = (await db.map()).groups
+            led = [g.id for g in groups if g.primary == "n4" and not g.move]
             return len(groups) == 2 and led != []
 
         cluster.start_node("n4")
@@ -91,8 +91,8 @@ async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_w
         stop.set()
         await asyncio.gather(*writers)
         assert {e.key.decode(): e.text async for e in db.scan(keyspace="spread")} == written
-        shards = [s for s in (await db.map())["shards"] if s["keyspace"] == "spread"]
-        bound = min(shard["start"] for shard in shards if shard["group"] == "g2")
+        shards = [s for s in (await db.map()).shards if s.keyspace == "spread"]
+        bound = min(shard.start for shard in shards if shard.group == "g2")
         assert b"3" < bound < b"7"
 
 
@@ -135,7 +135,7 @@ async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Pat
             await db.admin("config", {"groups": count})
             await until(is_planned)
             await rebalance(db)
-            assert len((await db.map())["groups"]) == count
+            assert len((await db.map()).groups) == count
             assert [int(e.key) async for e in db.scan()] == [*range(100)]
 
 
@@ -164,9 +164,9 @@ async def test_rebalance_evens_out_bytes_per_node(nats_url: str, tmp_path: Path)
         await db.admin("config", {"auto_balance": False})
         await db.create_keyspace("sizes", replication_factor=1, split_at=["b", "c", "d"])
 
-        async def shards_of(node: str) -> set[str]:
-            shards = (await db.map())["shards"]
-            return {s["start"] or "a" for s in shards if s["members"] == [node]}
+        async def shards_of(node: str) -> set[bytes]:
+            shards = (await db.map()).shards
+            return {s.start or b"a" for s in shards if s.members == [node]}
 
         large = await shards_of("n1")
         assert len(large) == len(await shards_of("n2")) == 2

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.errors import KeyspaceUnknown, NoShard, PreconditionFailed
+from bus_kv.protocol.public_map import DeletedKeyspace
 from tests.support.cluster import Cluster, assert_failure, cluster_on, until
 from tests.support.replicas import heartbeats
 
@@ -33,7 +34,7 @@ async def keys(db: Client, **fields: Any) -> list[str]:
 
 async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(cluster: Cluster, db: Client) -> None:
     await db.delete_shard("s1")
-    assert (await db.create_shard("left", start="a", end="f"))["id"] == "left"
+    assert (await db.create_shard("left", start="a", end="f")).id == "left"
     await db.create_shard("right", start="p")
     await db.create_shard("right", start="p")  # a retry
     with pytest.raises(PreconditionFailed, match="shard left owns"):
@@ -93,7 +94,7 @@ async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Clien
     with pytest.raises(PreconditionFailed, match="keys: 2"):
         await db.delete_keyspace("fruit")
     deleted = await db.delete_keyspace("fruit", force=True)
-    assert deleted == {"keyspace": "fruit", "shards": ["fruit-1", "fruit-2"], "keys": 2}
+    assert deleted == DeletedKeyspace("fruit", ["fruit-1", "fruit-2"], keys=2)
     with pytest.raises(KeyspaceUnknown, match="bus-kv keyspaces list"):
         await db.get("apple", keyspace="fruit")
     with pytest.raises(PreconditionFailed, match="default"):

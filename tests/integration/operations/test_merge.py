@@ -67,7 +67,7 @@ async def test_shards_split_move_and_merge_while_clients_write(
             assert await cluster.primary(right) == spare
             await merge(db, "s1", right)
             await merge(db, "s1", last)
-        assert [(s["id"], s["start"], s["end"]) for s in (await db.map())["shards"]] == [("s1", b"", None)]
+        assert [(s.id, s.start, s.end) for s in (await db.map()).shards] == [("s1", b"", None)]
         await check("merge")
 
 

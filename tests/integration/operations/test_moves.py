@@ -67,7 +67,7 @@ async def spare(cluster: Cluster) -> str:
 
 async def until_groups(db: Client, *ids: str) -> None:
     async def are_left() -> bool:
-        return {group["id"] for group in (await db.map())["groups"]} == {*ids}
+        return {group.id for group in (await db.map()).groups} == {*ids}
 
     await until(are_left)
 
@@ -136,7 +136,7 @@ async def test_data_history_and_request_ids_move_with_a_shard(cluster: Cluster, 
 
     await cluster.bus.ok("put", key="z/brief", value="1", ttl_ms=2000)
     for group in ("near", "g1", "far"):
-        assert (await db.move_shard("s2", group))["group"] == group
+        assert (await db.move_shard("s2", group)).group == group
         await check(group)
     await until(has_ended)
 
@@ -251,7 +251,7 @@ async def test_commands_move_shards_and_show_progress(cluster: Cluster, db: Clie
     plan = (await run("shards rebalance --dry-run")).text
     for text in ("split shard s1", "create group", f"to {node}", "nothing was changed"):
         assert text in plan
-    assert len((await db.map())["shards"]) == 2
+    assert len((await db.map()).shards) == 2
     assert (await run("shards rebalance --wait")).text.endswith("bytes to copy; done\n")
-    assert any(node in shard["members"] for shard in (await db.map())["shards"])
+    assert any(node in shard.members for shard in (await db.map()).shards)
     assert await db.count() == 1000

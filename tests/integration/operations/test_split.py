@@ -26,14 +26,14 @@ async def test_a_shard_that_has_outgrown_its_size_is_split_and_merged_when_it_ha
         await db.admin("config", {"split_mb": 1})
 
         async def are_small() -> bool:
-            shards = (await db.map())["shards"]
-            return len(shards) >= 4 and {shard["state"] for shard in shards} == {"active"}
+            shards = (await db.map()).shards
+            return len(shards) >= 4 and {shard.state for shard in shards} == {"active"}
 
         await until(are_small)
         assert [int(e.key) async for e in db.scan()] == [*range(250)]
 
         async def is_one() -> bool:
-            return [shard["id"] for shard in (await db.map())["shards"]] == ["s1"]
+            return [shard.id for shard in (await db.map()).shards] == ["s1"]
 
         await db.put_many([(f"{i:04}", "x") for i in range(250)])
         await until(is_one)
@@ -49,10 +49,10 @@ async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: P
         await db.admin("config", {"split_load": 1})
 
         async def is_hot() -> bool:
-            return any(shard["hot"] for shard in (await db.stats())["shards"])
+            return any(shard.hot for shard in (await db.stats()).shards)
 
         async def is_split() -> bool:
-            return len((await db.map())["shards"]) > 1
+            return len((await db.map()).shards) > 1
 
         async with overwriting(db, written):
             await until(is_hot)

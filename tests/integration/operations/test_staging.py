@@ -36,7 +36,7 @@ async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(cluster: Cluster
         await db.get("k", keyspace="orders")
     for view in ("kv", "oplog"):
         assert (await db.sql(f"SELECT key FROM {view}")).rows == []
-    assert {(s.name, s.target) for s in await db.staged_keyspaces()} == {(staged, "orders"), (left, "orders")}
+    assert {(name, s.target) for name, s in (await db.map()).staged.items()} == {(staged, "orders"), (left, "orders")}
     dump = await cluster.command("dump")
     assert (dump.code, staged in dump.text) == (0, False)
     assert "(staged for orders)" in (await cluster.command("keyspaces", "list")).text
@@ -59,7 +59,7 @@ async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(cluster: Cluster
     checks = (await cluster.command("doctor", "--json")).document()["checks"]
     (advice,) = [check["advice"] for check in checks if check["check"] == "restore"]
     assert (await cluster.command(*advice.partition("bus-kv ")[2].split())).code == 0
-    assert await db.staged_keyspaces() == []
+    assert (await db.map()).staged == {}
 
 
 @pytest.mark.slow
@@ -132,7 +132,7 @@ async def test_a_replacement_under_load_survives_a_kill_in_the_middle(
             return any(was_new is is_new for was_new, _ in load.puts.values())
 
         async def is_revealing() -> bool:
-            return (await db.staged_keyspaces())[0].is_revealing
+            return next(iter((await db.map()).staged.values())).revealing
 
         async with asyncio.TaskGroup() as tasks:
             for work in (load.write(), *map(load.read, ("get", "gateway", "sql"))):

@@ -57,7 +57,7 @@ def test_writes(kv):
 async def test_shares_the_cluster_but_not_the_data(kv):
     assert kv.cluster.pids == seen[0]
     async with bus_kv.connect(kv.url) as db:
-        assert [*(await db.map())["keyspaces"]] == ["default"]
+        assert [*(await db.map()).keyspaces] == ["default"]
         assert [entry async for entry in db.scan()] == []
         await db.put("pear", "fruit")
     assert kv.db.get("pear").text == "fruit"
@@ -80,7 +80,7 @@ def test_changes_a_setting(kv):
     kv.db.admin("config", {"consistency": "one"})
 
 def test_kills_nats(kv):
-    assert kv.db.map()["keyspaces"]["default"]["consistency"] == "quorum"
+    assert kv.db.map().keyspaces["default"].consistency == "quorum"
     kv.cluster.kill("nats-server")
 
 def test_works(kv):

@@ -190,7 +190,7 @@ async def test_a_hundred_keyspaces_share_a_log_and_no_key(cluster: Cluster, db: 
     names = [f"tenant{i}" for i in range(100)]
     await asyncio.gather(*map(db.create_keyspace, names))
     await asyncio.gather(*(db.put("k", name, keyspace=name) for name in names))
-    assert [group["id"] for group in (await db.map())["groups"]] == ["g1"]
+    assert [group.id for group in (await db.map()).groups] == ["g1"]
     await db.delete_keyspace(names.pop(50), force=True)
     await cluster.lose("n1")
     await cluster.until_members("n2", "n3")
@@ -213,7 +213,7 @@ async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: C
     assert await db.count(keyspace="customers") == 10_000
 
     async def are_counted() -> bool:
-        return sum(shard["keys"] or 0 for shard in (await db.stats())["shards"]) == 10_000
+        return sum(shard.keys or 0 for shard in (await db.stats()).shards) == 10_000
 
     await until(are_counted)
     for command in ("status", "doctor", "groups list", "keyspaces list", "operations list"):

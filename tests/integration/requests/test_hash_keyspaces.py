@@ -55,7 +55,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         created = await db.create_keyspace(USERS, policy="hash", shards=4)
-        assert len(created["shards"]) == 4
+        assert len(created.shards) == 4
         assert created == await db.create_keyspace(USERS, policy="hash", shards=4), "a repeat"
         written = {f"user/{i}": str(i) for i in range(COUNT)}
         await db.put_many([(key, "another") for key in written])
@@ -64,7 +64,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp
 
         found = await db.sql("SELECT shard, count(*) FROM kv WHERE keyspace = 'users' GROUP BY shard")
         shares = dict(found.rows)
-        assert {*shares} == {*created["shards"]}
+        assert {*shares} == {*created.shards}
         assert min(shares.values()) > COUNT / 4 * 0.8
 
         assert (await db.incr("user/n", keyspace=USERS)).value == 1
@@ -96,7 +96,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp
 @pytest.mark.slow
 async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
-        (shard,) = (await db.create_keyspace(USERS, policy="hash"))["shards"]
+        (shard,) = (await db.create_keyspace(USERS, policy="hash")).shards
         written = {f"user/{i}": "" for i in range(COUNT)}
         await db.put_many(written, keyspace=USERS)
         page = await db.call("scan", {"keyspace": USERS, "limit": COUNT // 3})

@@ -27,13 +27,13 @@ async def test_a_keyspace_is_separate_and_its_shards_are_spread(nats_url: str, t
         with pytest.raises(KeyspaceUnknown):
             await db.put("apple", "1", keyspace="fruit")
         created = await db.create_keyspace("fruit", split_at=["h", "p"])
-        assert created["shards"] == ["fruit-1", "fruit-2", "fruit-3"]
+        assert created.shards == ["fruit-1", "fruit-2", "fruit-3"]
         assert created == await db.create_keyspace("fruit", split_at=["h", "p"]), "a repeat"
         with pytest.raises(MalformedRequest, match="already"):
             await db.create_keyspace("fruit")
 
         map = await db.map()
-        primaries = [s["primary"] for s in map["shards"] if s["keyspace"] == "fruit"]
+        primaries = [s.primary for s in map.shards if s.keyspace == "fruit"]
         assert len({*primaries}) == 3, "each node serves one of them"
         keys = ["apple", "kiwi", "plum"]
         await db.put_many([(key, "fruit") for key in keys], keyspace="fruit")
@@ -66,7 +66,7 @@ async def test_a_keyspace_changes_its_factor_alone_while_clients_write(nats_url:
 
         async def set_factor(keyspace: str, factor: int, members: list[int]) -> None:
             async def is_reached() -> bool:
-                return [len(shard["members"]) for shard in (await db.map())["shards"]] == members
+                return [len(shard.members) for shard in (await db.map()).shards] == members
 
             await db.admin("config", {"keyspace": keyspace, "replication_factor": factor})
             await until(is_reached)

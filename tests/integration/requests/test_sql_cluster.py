@@ -169,7 +169,7 @@ async def test_a_row_may_be_larger_than_a_message(db: Client) -> None:
 
 async def hold(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes], shards: list[str]):
     """Imitate a node that dies after it has placed a hold in s3."""
-    groups = [(group["id"], group["epoch"]) for group in (await db.map())["groups"]]
+    groups = [(group.id, group.epoch) for group in (await db.map()).groups]
     step = Step(HOLD, (key.decode(), 1), key.decode(), home, groups, shards=shards)
     batch = joined(Batch(bytes([TXN_STEP]), [key], [step.encode()]), Batch(bytes([PUT]), [key], [b""]))
     batch.client, batch.numbers, batch.indexes = key.decode(), [1, 1], [0, 1]
@@ -246,7 +246,7 @@ async def test_clients_and_formats_return_all_pages(cluster: Cluster, db: Client
 async def test_a_query_in_a_keyspace_sees_nothing_else(cluster: Cluster, db: Client) -> None:
     await db.put("secret", "1", keyspace="other")
     await db.put("k", "1")
-    [foreign] = [s["id"] for s in (await db.map())["shards"] if s["keyspace"] == "other"]
+    [foreign] = [s.id for s in (await db.map()).shards if s.keyspace == "other"]
     for home in ("k", "b"):  # in the group of `other`, and in another one
         stale = {"key": "secret", "keyspace": "other", "version": None}
         put = {"op": "put", "key": home, "value": "1"}
@@ -387,7 +387,7 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str,
         async with asyncio.TaskGroup() as group:
             checking = group.create_task(check())
             await cluster.admin("split", shard="s2", at="l")
-            [new] = [s["id"] for s in (await db.map())["shards"] if s["start"] == b"l"]
+            [new] = [s.id for s in (await db.map()).shards if s.start == b"l"]
             for shard, taker in ((new, "g1"), ("s2", "g3"), (new, "g2"), ("s2", "g2")):
                 await db.move_shard(shard, taker)
                 await progress()

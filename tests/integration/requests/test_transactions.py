@@ -12,8 +12,6 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.errors import BusKVError, Conflict, KeyspaceUnknown, MalformedRequest, ValueTooLarge, from_body
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on
@@ -48,7 +46,7 @@ async def db(
         bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
     ):
         for key in bounds if request.param == "four shards" else ():
-            shard = shard_of(key.encode(), "default", from_public(shaped(await db.map(), PublicMap)))
+            shard = shard_of(key.encode(), "default", from_public(await db.map()))
             await db.admin("split", {"shard": shard.id, "at": key})
         yield db
 

@@ -10,8 +10,6 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.errors import Conflict
 from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined, shown_client
-from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.protocol.transactions import HOLD, Step
 from bus_kv.routing.router import shard_of
@@ -41,7 +39,7 @@ async def db(cluster: Cluster) -> AsyncIterator[Client]:
 
 
 async def shards(db: Client, *keys: str) -> str:
-    map = from_public(shaped(await db.map(), PublicMap))
+    map = from_public(await db.map())
     return ",".join(shard_of(key.encode(), "default", map).id for key in keys)
 
 
@@ -92,7 +90,7 @@ async def test_an_abandoned_transaction_is_aborted_and_settled(db: Client, clust
     """Imitate a node that dies after it has placed a hold and before it requests the decision."""
     await db.put("zebra", "before")
     home, other = (await shards(db, "apple", "zebra")).split(",")
-    groups = [(group["id"], group["epoch"]) for group in (await db.map())["groups"]]
+    groups = [(group.id, group.epoch) for group in (await db.map()).groups]
     order = Step(HOLD, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
     lock = Batch(bytes([TXN_STEP]), [b"zebra"], [order.encode()])
     hold = joined(lock, Batch(bytes([PUT]), [b"zebra"], [b"never"]))

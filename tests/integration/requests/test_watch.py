@@ -214,7 +214,7 @@ async def test_mistakes_are_refused_with_their_reason(shared: Cluster, kv: Clien
 async def test_a_deleted_shard_ends_the_watch_even_if_it_exists_again(kv: Client):
     keyspace = unique("deleted")
     created = await kv.create_keyspace(keyspace, split_at=["m"])
-    right = created["shards"][1]
+    right = created.shards[1]
     waiting, left = await kv.watch(keyspace=keyspace), await kv.watch("a", keyspace=keyspace)
     paused = await kv.watch(keyspace=keyspace)
     await kv.delete_shard(right, force=True)
@@ -439,7 +439,7 @@ async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves
         readers = [asyncio.create_task(record(*kind, own)) for kind, own in zip(kinds, told, strict=True)]
         try:
             await cluster.until_ok("admin.split", shard="s1", at="g")
-            middle = next(s["id"] for s in (await db.map())["shards"] if s["start"] == b"g")
+            middle = next(s.id for s in (await db.map()).shards if s.start == b"g")
             for group, fault in (("g2", cluster.kill), ("g1", cluster.pause)):
                 await after_some_writes()
                 await db.move_shard(middle, group)

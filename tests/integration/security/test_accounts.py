@@ -195,7 +195,7 @@ async def test_the_python_client_has_all_features(company: Company, team: str) -
         assert len([past async for past in db.history(f"{team}/0000", **ORDERS)]) == 2
         rows = await db.sql(f"SELECT count(*) FROM kv WHERE decode(key) LIKE '{team}/%'", **ORDERS)
         assert rows.rows == [[1000]]
-        largest = b"x" * (await db.health())["value_bytes_max"]
+        largest = b"x" * (await db.health()).value_bytes_max
         await db.put("largest", largest, **ORDERS)
         assert (await db.get("largest", **ORDERS)).value == largest
 

@@ -156,7 +156,7 @@ async def test_the_python_client_works_with_the_rights_of_one_keyspace(
                     tx.put(entry.key, str(len(written)))
         assert {entry.text for entry in await db.get_many(keys, **ORDERS)} == {"4000"}
         assert await db.delete_prefix("z/", **ORDERS) == 2000
-        assert [*(await db.map())["keyspaces"]] == ["orders"]
+        assert [*(await db.map()).keyspaces] == ["orders"]
     assert "violation" not in caplog.text
 
 

@@ -95,7 +95,7 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
         for what, call in forbidden.items():
             with pytest.raises(Forbidden, match=re.escape(what)):
                 await call
-        assert "other" not in (await db.map())["keyspaces"]
+        assert "other" not in (await db.map()).keyspaces
         no_inbox = {**user("client"), "inbox_prefix": "_INBOX"}
         with pytest.raises(Forbidden, match=r"user client subscribe to _INBOX.*--inbox-prefix"):
             await bus_kv.connect(cluster.url, root=ROOT, **no_inbox)

@@ -20,7 +20,7 @@ def _clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: NOW_S)
 
 
-def sample(count: int, ms: float = 1, **more: Any) -> dict[str, Any]:
+def sample(count: int, ms: float = 1, **more: Any) -> Any:
     durations = Durations()
     durations.add(int(ms * MILLISECOND_NS), count)
     return {
@@ -35,7 +35,7 @@ def sample(count: int, ms: float = 1, **more: Any) -> dict[str, Any]:
     }
 
 
-def view_of(*samples: dict[str, Any]) -> dict[str, Any]:
+def view_of(*samples: Any) -> dict[str, Any]:
     history = History()
     for one in samples:
         history.add(one["time_s"], one)
@@ -102,7 +102,7 @@ def test_an_idle_cluster_and_one_that_only_refuses_have_a_view() -> None:
 def test_the_samples_of_a_node_with_a_wrong_clock_are_shown_at_the_true_time(ahead_s: int) -> None:
     monitor = Monitor(cast("Any", None), cast("Any", None), "bkv")
     time_s = LAST_S + int(ahead_s / SAMPLE_S) * SAMPLE_S
-    reply = {
+    reply: Any = {
         "node": "n1",
         "time_ms": (NOW_S + ahead_s) * 1000,
         "lag": {},

@@ -12,13 +12,19 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from bus_kv.errors import ShardUnavailable
+from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.public_map import PublicMap
+from bus_kv.protocol.status import Health
 from observability.console import monitor as module
 from observability.console.monitor import Monitor
 from observability.console.views import cluster_view
 from tests.support.command import DEADLINE_S
+from tests.support.status import health_of, map_of, node_of, stats_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
+
+REPLIES = {"map": map_of(nodes=[node_of("n1")]), "stats": stats_of(), "health": health_of()}
 
 
 class Cluster:
@@ -34,15 +40,10 @@ class Cluster:
         if verb in self.failing:
             raise ShardUnavailable("no answer")
         self.time_ms += 1000
+        if verb in REPLIES:
+            return unshaped(REPLIES[verb])
         return {
-            "map_version": 1,
-            "groups": [],
-            "shards": [],
-            "keyspaces": {},
             "failovers": [],
-            "nodes": [{"id": "n1", "state": "up", "zone": "", "release": "", "trouble": ""}],
-            "serving": True,
-            "reasons": [],
             "time_ms": self.time_ms,
             "cpu_s": self.cpu_s,
             "lag": {},
@@ -53,8 +54,11 @@ class Cluster:
 
     admin = call
 
-    async def health(self) -> dict[str, Any]:
-        return await self.call("health")
+    async def health(self) -> Health:
+        return shaped(await self.call("health"), Health)
+
+    async def map(self, *, cached: bool) -> PublicMap:
+        return shaped(await self.call("map", {"cached": cached}), PublicMap)
 
     async def shown(self, condition: Callable[[Any], object] = bool) -> Any:
         """Open a page, and return its first view that satisfies the condition."""
@@ -103,7 +107,7 @@ async def test_the_verdict_ends_if_only_health_keeps_failing(cluster: Cluster) -
 
 async def test_a_node_that_is_down_ends_the_verdict_healthy_at_once(cluster: Cluster) -> None:
     await cluster.shown(has_figures)
-    cluster.monitor.map["nodes"][0]["state"] = "down"
+    cluster.monitor.map.nodes[0].state = "down"
     view = cluster_view(cluster.monitor)
     assert (view["status"], "node n1 is down" in view["reasons"]) == ("degraded", True)
 

@@ -7,9 +7,13 @@ from typing import Any
 
 import pytest
 
+from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.public_map import PublicGroup, PublicMap
+from bus_kv.protocol.status import ClusterStats, ReplicaStats
 from bus_kv.tools.cli import progress
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.output import Output
+from tests.support.status import group_stats_of, map_of, node_of, stats_of
 
 
 class Db:
@@ -21,21 +25,18 @@ class Db:
         self.heard = {f"n{i}": fraction for i, fraction in enumerate(heard, 1)}
         self.turns = cycle(self.heard)
 
-    async def map(self) -> dict[str, Any]:
-        groups = [
-            {"id": id, "state": "active", "members": ["n1"], "learners": [], "move": ["n1", "n2"]}
-            for id in ("g1", "g2")
-        ]
-        return {"nodes": [{"id": id, "state": "up"} for id in self.heard], "groups": groups, "shards": []}
+    async def map(self) -> PublicMap:
+        groups = [PublicGroup(id, 1, "active", "n1", ["n1"], [], 1, move=("n1", "n2")) for id in ("g1", "g2")]
+        return map_of(nodes=[*map(node_of, self.heard)], groups=groups)
 
-    async def stats(self) -> dict[str, Any]:
-        return await self.call("stats", {}, node=next(self.turns, ""))
+    async def stats(self) -> ClusterStats:
+        return shaped(await self.call("stats", {}, node=next(self.turns, "")), ClusterStats)
 
     async def call(self, verb: str, fields: dict[str, Any], *, node: str) -> dict[str, Any]:
         assert (verb, fields) == ("stats", {})
         asyncio.get_running_loop().call_soon(self.is_shown.set)
-        replicas = [{"node": "n2", "last_seq": 0, "copied": self.heard.get(node, 0)}]
-        return {"groups": [{"id": "g1", "commit_seq": 9, "replicas": replicas}]}
+        replicas = [ReplicaStats("n2", "learner", "copying", 0, 0, copied=self.heard.get(node, 0), lag=9)]
+        return unshaped(stats_of(groups=[group_stats_of("g1", commit_seq=9, replicas=replicas)]))
 
     async def work(self) -> str:
         await self.is_shown.wait()
