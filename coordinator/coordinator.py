@@ -19,14 +19,9 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
+from bus_kv.protocol.events import decode_operation
 from bus_kv.protocol.format import UnusableFormat
-from bus_kv.protocol.messages import (
-    decode_coordinator_beat,
-    decode_heartbeat,
-    decode_operation,
-    decode_suspicion,
-    failure_headers,
-)
+from bus_kv.protocol.messages import decode_coordinator_beat, decode_heartbeat, decode_suspicion, failure_headers
 from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, delta, settings_of, stored_map, to_document
 from coordinator.admin.operations import Operations, Reporter
 from coordinator.admin.recovery import collect_maps, finish_restore, map_to_restore, restored_map, with_log_ranges

@@ -652,36 +652,6 @@ class _Change(TypedDict):
     was: list[DeletedRange] | None
 
 
-SpanMs: TypeAlias = Annotated[int, Meta(gt=0, lt=10**13)]
-"""A time in milliseconds that a trace span can represent."""
-OperationKind: TypeAlias = Literal["copy", "drain", "merge", "move", "shards", "split"]
-
-_Operation = TypedDict(
-    "_Operation",
-    {
-        "id": Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,140}\Z")],
-        "kind": OperationKind,
-        "group": Id | None,
-        "shard": Id | None,
-        "from": Id | None,
-        "to": Id | None,
-        "phase": Text,
-        "progress": Annotated[float, Meta(ge=0, le=1)] | None,
-        "replicas_left": Count | None,
-        "state": Literal["under_way", "done", "cancelled", "given_up"],
-        "times_ms": Annotated[dict[Text, SpanMs], Meta(min_length=1, max_length=10)],
-        "duration_ms": Count | None,
-    },
-)
-"""A coordinator's report on an operation (core/operations.py). `times_ms` holds the start of each phase, in order.
-`duration_ms` is None until the operation ends."""
-
-
-def decode_operation(body: bytes) -> dict[str, Any]:
-    """Raises MalformedRequest."""
-    return {**shaped(decode_body(body)[1], _Operation)}
-
-
 def decode_suspicion(body: bytes) -> Suspicion:
     """Raises MalformedRequest."""
     return shaped(decode_body(body)[1], Suspicion)

@@ -27,7 +27,6 @@ from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.local.nats_program import get_nats_server
-from bus_kv.protocol.codec import unshaped
 from bus_kv.tools.bench.workloads import in_chunks
 from bus_kv.tools.cli.command import CommandFailed, in_thread, run, stop_on_sigterm
 from bus_kv.tools.cli.output import Output, print_table
@@ -351,7 +350,7 @@ async def _watch_growth(demo: Demo, node: str) -> None:
             say(f"  {perf_counter() - started:5.2f} s  {layout}")
         printed = layout
         held = [s for s in map.shards if node in s.members]
-        if held and not any(operations_in(unshaped(map), {})):
+        if held and not any(operations_in(map, {})):
             led = [s.id for s in held if s.primary == node]
             return say(f"  {node} holds its share" + (f" and leads {', '.join(led)}" if led else ""))
         await asyncio.sleep(POLL_S)

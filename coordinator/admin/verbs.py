@@ -476,12 +476,11 @@ class Admin:
 
     def _list_failovers(self, request: admin.FailoversRequest, map: ShardMap) -> Check:
         group = None if request.shard is UNSET else named_group(request.shard, map).id
-        return lambda _: {"failovers": self._operations.timelines(group)}
+        return lambda _: {"failovers": [unshaped(timeline) for timeline in self._operations.timelines(group)]}
 
     def _list_operations(self, request: admin.OperationsRequest, map: ShardMap) -> Check:
         del map
-        found = self._operations.find(request.id)
-        records = [{name: o[name] for name in o if name != "timeline"} for o in found]
+        records = [record.fields() for record in self._operations.find(request.id)]
         return lambda _: {"operations": records}
 
     def _recover(self, request: admin.RecoverRequest, map: ShardMap) -> Check:

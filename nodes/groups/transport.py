@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import encode_cbor, encode_json
+from bus_kv.protocol.codec import encode_cbor, encode_json, unshaped
+from bus_kv.protocol.events import TruncationEvent
 from bus_kv.protocol.messages import to_wire
 from bus_kv.protocol.requests import SLICE_NUMBERS
 from nodes.context import Context, TimedComponent
@@ -65,7 +66,7 @@ class Transport:
     def announce_truncation(self, row: Truncation) -> None:
         """Publish that a takeover has truncated entries here."""
         config = self._node.config
-        event = {"group": row.group, "node": config.id, "truncated_after": row.last}
+        event = unshaped(TruncationEvent(row.group, config.id, row.last))
         self._node.add_effect(Publish(config.subjects.failover_event(row.group), encode_json(event)))
 
     def take_notices(self) -> list[Effect]:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import asdict
+
+from bus_kv.core.operations import began_ms
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, TimeMs, decode_body, shaped, unshaped
+from bus_kv.protocol.codec import decode_body, shaped, unshaped
+from bus_kv.protocol.events import Timeline
 from nodes.status import reports as views
 
 if TYPE_CHECKING:
@@ -44,34 +49,16 @@ def nodes(node: Context) -> Rows:
     ]
 
 
-class _Takeover(TypedDict):
-    """The fields of a coordinator's timeline that the view shows."""
-
-    group: Id
-    state: Literal["recovering", "completed"]
-    cause: str
-    old_primary: Id
-    new_primary: Id
-    ended_epoch: Count
-    epoch: Count
-    times_ms: dict[str, TimeMs]
-    duration_ms: NotRequired[dict[str, Count]]
-
-
 def failovers(events: list[bytes]) -> Rows:
     """Return one row per takeover from failover events, which are given oldest first."""
-    rows: dict[tuple[str, int], dict[str, Any]] = {}
+    latest: dict[tuple[str, int], Timeline] = {}
     for body in events:
-        try:
-            event = shaped(decode_body(body)[1], _Takeover)
-        except MalformedRequest:  # a suspicion, a node's report, or a forged event
-            continue
-        name = event["group"], event["ended_epoch"]
-        if rows.get(name, {}).get("state") != "completed":
-            rows[name] = {
-                **event,
-                "time": 1000 * min(event["times_ms"].values(), default=0),
-                "duration_ms": event.get("duration_ms", {}).get("total"),
-                "group_id": event["group"],
-            }
-    return [*rows.values()]
+        with suppress(MalformedRequest):  # a node's report, or a forged event
+            event = shaped(decode_body(body)[1], Timeline)
+            known = latest.get((event.group, event.ended_epoch))
+            if event.state in ("recovering", "completed") and (known is None or known.state != "completed"):
+                latest[event.group, event.ended_epoch] = event
+    return [
+        asdict(t) | {"time": 1000 * began_ms(t), "duration_ms": t.duration_ms.get("total"), "group_id": t.group}
+        for t in latest.values()
+    ]

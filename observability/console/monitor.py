@@ -16,7 +16,8 @@ from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.core.samples import SamplesReply
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable, UnknownVerb
-from bus_kv.protocol.codec import TimeMs, decode_body, shaped
+from bus_kv.protocol.codec import decode_body, shaped
+from bus_kv.protocol.events import Timeline, failover_event
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.status import ClusterStats, Health
 from bus_kv.runtime.nats_bus import NatsBus
@@ -201,7 +202,7 @@ class Monitor:
                 try:
                     async with asyncio.timeout(1):
                         for timeline in (await self._db.admin("failovers", {}))["failovers"]:
-                            self._on_timeline(timeline)
+                            self._on_timeline(shaped(timeline, Timeline))
                 except Forbidden:  # this user gets no events either, so their absence means nothing
                     self.coordinator_due_s = math.inf
                 self._lacks_takeovers = False
@@ -292,41 +293,39 @@ class Monitor:
 
     def on_failover_event(self, message: Any) -> None:
         with suppress(BusKVError):
-            event = decode_body(message.data)[1]
-            if "truncated_after" in event:  # the coordinator adds that to a timeline
+            event = failover_event(decode_body(message.data)[1])
+            if isinstance(event, Timeline):
+                self._on_timeline(event)
+            else:  # the coordinator adds a truncation to a timeline
                 self._lacks_takeovers = True
-            self._on_timeline(event)
 
     def on_reconnected(self) -> None:
         self._lacks_takeovers, self.coordinator_due_s = True, time.monotonic() + COORDINATOR_S
         self._outdated.set()
 
-    def _on_timeline(self, timeline: dict[str, Any]) -> None:
-        """Store a takeover in the words of `bus-kv explain failover`. Any client can publish an event."""
-        with suppress(ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
-            id, state = (str(timeline["group"]), int(timeline["ended_epoch"])), timeline["state"]
-            msgspec.convert(timeline["times_ms"], dict[str, TimeMs])
-            old, new = timeline["old_primary"], timeline.get("new_primary")
-            titles = {
-                "detecting": f"group {id[0]}: its primary {old} is suspected",
-                "recovering": f"group {id[0]}: {new} is taking over from {old}",
-                "completed": headline(timeline),
+    def _on_timeline(self, timeline: Timeline) -> None:
+        """Store a takeover in the words of `bus-kv explain failover`."""
+        id, state, old = (timeline.group, timeline.ended_epoch), timeline.state, timeline.old_primary
+        titles = {
+            "detecting": f"group {timeline.group}: its primary {old} is suspected",
+            "recovering": f"group {timeline.group}: {timeline.new_primary} is taking over from {old}",
+            "completed": headline(timeline),
+        }
+        if state == "normal":
+            self.takeovers.pop(id, None)
+        elif state == "completed" or id not in self.takeovers or self.takeovers[id]["state"] != "completed":
+            self.takeovers[id] = {
+                "group": timeline.group,
+                "epoch": timeline.ended_epoch,
+                "state": state,
+                "title": titles[state],
+                "time_ms": began_ms(timeline),
+                "steps": steps(timeline),
+                "aftermath": [*aftermath(timeline)] if state == "completed" else [],
             }
-            if state == "normal":
-                self.takeovers.pop(id, None)
-            elif state == "completed" or id not in self.takeovers or self.takeovers[id]["state"] != "completed":
-                self.takeovers[id] = {
-                    "group": id[0],
-                    "epoch": id[1],
-                    "state": state,
-                    "title": titles[state],
-                    "time_ms": began_ms(timeline),
-                    "steps": [(int(ms), text) for ms, text in steps(timeline)],
-                    "aftermath": [*aftermath(timeline)] if state == "completed" else [],
-                }
-            if len(self.takeovers) > TAKEOVERS_MAX:
-                del self.takeovers[min(self.takeovers, key=lambda i: self.takeovers[i]["time_ms"])]
-            self.show()
+        if len(self.takeovers) > TAKEOVERS_MAX:
+            del self.takeovers[min(self.takeovers, key=lambda i: self.takeovers[i]["time_ms"])]
+        self.show()
 
 
 def _unreadable(error: Exception) -> str:

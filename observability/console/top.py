@@ -90,8 +90,8 @@ def _screen(monitor: Monitor, height: int, width: int) -> Iterator[RenderableTyp
     )
     yield _line(f"and {len(nodes) - shown} more" if len(nodes) > shown else "")
     for o in cluster["operations"][:shown]:
-        left = _percent(o["progress"]) or ""
-        yield _line(f"{o['id']}: {o['phase']} {left}")
+        left = _percent(o.progress) or ""
+        yield _line(f"{o.id}: {o.phase} {left}")
     for takeover in cluster["takeovers"][:1]:
         if cluster["now_ms"] - takeover["time_ms"] < WINDOW_S * 1000:
             yield _line(takeover["title"], "bold")

@@ -6,7 +6,7 @@ import re
 import time
 from typing import TYPE_CHECKING, Literal, TypedDict
 
-from bus_kv.core.operations import Operation, operations_in
+from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.tools.cli.output import picked
@@ -14,6 +14,7 @@ from observability.console.monitor import Probed
 from observability.console.text import escaped
 
 if TYPE_CHECKING:
+    from bus_kv.protocol.events import ClusterOperation
     from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
     from bus_kv.protocol.status import ClusterStats
     from observability.console.monitor import Monitor, TakeoverShown
@@ -53,7 +54,7 @@ class ClusterShown(TypedDict):
     keys: int | None
     bytes: int | None
     keyspaces: list[str]
-    operations: list[Operation]
+    operations: list[ClusterOperation]
     backlogs: int
     takeovers: list[TakeoverShown]
 
@@ -102,7 +103,7 @@ def cluster_view(monitor: Monitor) -> ClusterShown:
         "keys": stats.keys if stats else None,
         "bytes": stats.bytes if stats else None,
         "keyspaces": map.visible_keyspaces,
-        "operations": [*operations_in(unshaped(map), {id: unshaped(r) for id, r in reports.items()})],
+        "operations": [*operations_in(map, progress_in(reports.values()))],
         "backlogs": monitor.backlogs,
         "takeovers": sorted(takeovers, key=lambda takeover: -takeover["time_ms"]),
     }

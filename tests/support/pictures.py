@@ -19,7 +19,6 @@ from playwright.async_api import expect
 
 import bus_kv
 from bus_kv.core.operations import operations_in
-from bus_kv.protocol.codec import unshaped
 from tests.support.cluster import until
 from tests.support.command import REPOSITORY
 from tests.support.console import chromium, console_on, page_of
@@ -118,7 +117,7 @@ async def main() -> None:
             await page.screenshot(path=FOLDER / "data.png")
 
         async def is_settled() -> bool:
-            return not [*operations_in(unshaped(await db.map()), {})]
+            return not [*operations_in(await db.map(), {})]
 
         await until(is_settled)
         async with page_of(browser, url) as page:

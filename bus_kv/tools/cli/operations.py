@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.core.operations import FIELDS, aftermath, began_ms, headline, steps
+from bus_kv.core.operations import aftermath, began_ms, headline, steps
+from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.events import OperationRecord, Timeline
 from bus_kv.tools.cli.admin import ShardOrGroup, whole_group
 from bus_kv.tools.cli.command import Call, CommandFailed
 from bus_kv.tools.cli.output import time_text
@@ -29,13 +31,13 @@ async def operations_list(call: Call) -> None:
 
     - `bus-kv operations list`
     """
-    operations = await call.with_client(operations_of)
+    operations = [*map(unshaped, await call.with_client(operations_of))]
     call.out.document({"operations": operations})
     if not operations:
         call.out.line("no operations in progress")
     else:
-        rows = [[_cell(operation[name]) for name in FIELDS] for operation in operations]
-        call.out.table([name.replace("_", " ") for name in FIELDS], rows)
+        rows = [[*map(_cell, operation.values())] for operation in operations]
+        call.out.table([name.replace("_", " ") for name in operations[0]], rows)
 
 
 async def operations_show(
@@ -55,22 +57,23 @@ async def operations_show(
             "OPERATION_UNKNOWN", f"no operation {id!r} is in progress or ended recently; see `bus-kv operations list`"
         )
     call.out.document(found[0])
-    for line in _phase_lines(found[0]):
+    for line in _phase_lines(shaped(found[0], OperationRecord)):
         call.out.line(line)
 
 
-def _phase_lines(operation: dict[str, Any]) -> Iterator[str]:
-    times, start_ms = operation["times_ms"], began_ms(operation)
-    names = [f"{n} {operation[n]}" for n in ("group", "shard", "from", "to") if operation[n]]
-    yield f"{operation['kind']} {' '.join(names)}, started at {time_text(start_ms)}"
+def _phase_lines(operation: OperationRecord) -> Iterator[str]:
+    times, start_ms = operation.times_ms, began_ms(operation)
+    about = {"group": operation.group, "shard": operation.shard, "from": operation.source, "to": operation.target}
+    names = [f"{name} {value}" for name, value in about.items() if value]
+    yield f"{operation.kind} {' '.join(names)}, started at {time_text(start_ms)}"
     for phase, at_ms in times.items():
         yield f"{at_ms - start_ms:>8,} ms  {phase}"
-    if operation["duration_ms"] is not None:
-        yield f"{operation['duration_ms']:>8,} ms  {operation['state'].replace('_', ' ')}"
-    elif operation["progress"] is not None:
-        yield f"{'now':>11}  {_bar(operation['progress'])}"
-    elif operation["replicas_left"] is not None:
-        yield f"{'now':>11}  {operation['replicas_left']} replicas left"
+    if operation.duration_ms is not None:
+        yield f"{operation.duration_ms:>8,} ms  {operation.state.replace('_', ' ')}"
+    elif operation.progress is not None:
+        yield f"{'now':>11}  {_bar(operation.progress)}"
+    elif operation.replicas_left is not None:
+        yield f"{'now':>11}  {operation.replicas_left} replicas left"
 
 
 async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
@@ -107,7 +110,7 @@ async def explain_failover(
     if not reply["failovers"]:
         call.out.line(f"no takeover of {shard or 'any group'} is known")
         return
-    timeline = reply["failovers"][0]
+    timeline = shaped(reply["failovers"][0], Timeline)
     began = datetime.fromtimestamp(began_ms(timeline) / 1000, UTC)
     call.out.line(headline(timeline, f" on {began:%Y-%m-%d at %H:%M:%S} UTC"))
     for at_ms, step in steps(timeline):

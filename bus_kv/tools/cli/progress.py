@@ -8,9 +8,9 @@ import sys
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from bus_kv.core.operations import operations_in
+from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.errors import BusKVError, ShardUnavailable
-from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.status import ClusterStats
 
 if TYPE_CHECKING:
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from bus_kv.client.client import Client
+    from bus_kv.protocol.events import ClusterOperation
     from bus_kv.tools.cli.command import Call
 
 T = TypeVar("T")
@@ -67,7 +68,7 @@ def phase_bar(call: Call) -> Iterator[Callable[[str, float], None]]:
         yield show
 
 
-async def operations_of(db: Client) -> list[dict[str, Any]]:
+async def operations_of(db: Client) -> list[ClusterOperation]:
     map = await db.map()
     # Always ask the same node. Nodes get heartbeats at different times, so progress could seem to go backward.
     node = next((node.id for node in map.nodes if node.state == "up"), "")
@@ -75,7 +76,7 @@ async def operations_of(db: Client) -> list[dict[str, Any]]:
         stats = shaped(await db.call("stats", {}, node=node), ClusterStats)
     except ShardUnavailable:
         stats = await db.stats()
-    return [*operations_in(unshaped(map), {report.id: unshaped(report) for report in stats.groups})]
+    return [*operations_in(map, progress_in(stats.groups))]
 
 
 async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: str) -> T:
@@ -91,21 +92,17 @@ async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: 
             while not (await asyncio.wait([task], timeout=POLL_S))[0]:
                 with contextlib.suppress(BusKVError):
                     operations = await operations_of(db)
-                    _show(bars, [o for o in operations if not about or _names(o) & {*about}])
+                    _show(bars, [o for o in operations if not about or {o.group, o.source, o.target} & {*about}])
         return await task
     finally:
         task.cancel()
 
 
-def _names(operation: dict[str, Any]) -> set[Any]:
-    return {operation[name] for name in ("group", "from", "to")}
-
-
-def _show(bars: Progress, operations: list[dict[str, Any]]) -> None:
+def _show(bars: Progress, operations: list[ClusterOperation]) -> None:
     for id in bars.task_ids:
         bars.remove_task(id)
     for operation in operations:
-        progress, left = operation["progress"], operation["replicas_left"]
-        what = operation["phase"] if left is None else f"{left} replicas left"
+        progress, left = operation.progress, operation.replicas_left
+        what = operation.phase if left is None else f"{left} replicas left"
         total = None if progress is None else 100
-        bars.add_task(f"{operation['id']}: {what}", total=total, completed=round(100 * (progress or 0)))
+        bars.add_task(f"{operation.id}: {what}", total=total, completed=round(100 * (progress or 0)))

@@ -17,6 +17,7 @@ from bus_kv.protocol import transactions as t
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
+from bus_kv.protocol.events import OperationEvent
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
 from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, RangesChange, ReplicaReport
 from bus_kv.protocol.public_map import PublicMap
@@ -309,7 +310,7 @@ _OTHERS = {
     "heartbeat": Heartbeat,
     "coordinator": CoordinatorBeat,
     "suspicion": messages.Suspicion,
-    "operation": messages._Operation,
+    "operation": OperationEvent,
     "step": t.Step,
 }
 

@@ -7,9 +7,10 @@ import pytest
 from bus_kv.core.machine import Span
 from bus_kv.core.operations import operation_of
 from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol.events import OperationKind, OperationRecord
 from bus_kv.protocol.shard_map import Member, ShardMap
 from bus_kv.subjects import Subjects
-from coordinator.admin.operations import ENDED_MAX, RECORDS_MAX, TAKEOVERS_PER_GROUP, Operations, Reporter
+from coordinator.admin.operations import ENDED_MAX, RECORDS_MAX, TAKEOVERS_PER_GROUP, Operations, Reporter, under_way
 from coordinator.context import Context, CoordinatorConfig
 from tests.support.maps import a_group, a_map
 
@@ -41,8 +42,8 @@ def test_a_takeover_is_listed_as_an_operation(survivor: str, state: str) -> None
     operations.on_failover_event("g1", timeline(1, "recovering"))
     complete(operations, a_map(a_group(survivor, epoch=9)))
     [record] = operations.find("takeover-g1")
-    assert record["times_ms"] == {"detecting": 1000, "sealing": 1001}
-    assert (record["state"], record["duration_ms"]) == (state, 1000)
+    assert record.times_ms == {"detecting": 1000, "sealing": 1001}
+    assert (record.state, record.duration_ms) == (state, 1000)
 
 
 def test_older_takeovers_do_not_evict_the_current_one() -> None:
@@ -52,7 +53,7 @@ def test_older_takeovers_do_not_evict_the_current_one() -> None:
     for ended in range(1, TAKEOVERS_PER_GROUP + 2):
         operations.on_failover_event("g1", timeline(ended, "completed"))
     assert operations.running_takeovers()
-    assert [s["ended_epoch"] for s in operations.timelines("g1")] == [100, 6, 5, 4, 3]
+    assert [s.ended_epoch for s in operations.timelines("g1")] == [100, 6, 5, 4, 3]
 
 
 def test_a_truncation_belongs_to_the_newest_takeover() -> None:
@@ -60,7 +61,7 @@ def test_a_truncation_belongs_to_the_newest_takeover() -> None:
     operations.on_failover_event("g1", timeline(7, "completed"))
     operations.on_failover_event("g1", timeline(3, "completed"))
     operations.on_failover_event("g1", {"group": "g1", "node": "n1", "truncated_after": 42})
-    assert [s.get("truncated") for s in operations.timelines("g1")] == [{"n1": 42}, None]
+    assert [s.truncated for s in operations.timelines("g1")] == [{"n1": 42}, {}]
 
 
 def test_malformed_events_are_ignored() -> None:
@@ -70,6 +71,8 @@ def test_malformed_events_are_ignored() -> None:
         {"truncated_after": 1},
         {**timeline(1, "completed"), "new_primary": "n" * 16_000},
         {**timeline(1, "completed"), "times_ms": {"never": 1}},
+        {**timeline(1, "recovering"), "cause": [["?"]]},
+        {**timeline(1, "recovering"), "positions": 7},
     ):
         operations.on_failover_event("g1", reported)
     assert operations.timelines(None) == []
@@ -85,16 +88,15 @@ def test_a_forged_timeline_without_a_start_is_ignored(times: dict[str, int]) -> 
 
 def test_a_forged_timeline_can_still_be_traced() -> None:
     operations = Operations()
-    forged = {"times_ms": {"detecting": 5}, "cause": [["?"]], "positions": 7}
+    forged = {"times_ms": {"detecting": 5}}
     operations.on_failover_event("g1", {**timeline(1, "recovering"), **forged})
     spans = complete(operations, a_map(GROUP))
     assert [span.name for span in spans] == ["failover g1", "detecting"]
     assert "bus_kv.cause" not in spans[0].attributes
 
 
-def running(kind: str) -> dict[str, Any]:
-    record = operation_of(kind, "g1", "copying", "g1", "n1", "n2")
-    return record | {"state": "under_way", "times_ms": {"copying": 1}, "duration_ms": None}
+def running(kind: OperationKind) -> OperationRecord:
+    return under_way(operation_of(kind, "g1", "copying", "g1", "n1", "n2"), {"copying": 1})
 
 
 def test_a_flood_of_forged_timelines_evicts_nothing() -> None:
@@ -111,4 +113,4 @@ def test_a_forged_merge_in_progress_ends_with_the_next_map() -> None:
     operations = Operations()
     operations.store(running("merge"))
     view = Context(CoordinatorConfig("c1", Subjects("t"), str), Knobs(), lambda _: None).view
-    assert [o["state"] for o in operations.on_map(a_map(GROUP), view, SECOND_NS)] == ["given_up"]
+    assert [o.state for o in operations.on_map(a_map(GROUP), view, SECOND_NS)] == ["given_up"]

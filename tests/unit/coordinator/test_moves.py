@@ -9,8 +9,8 @@ import pytest
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport, checked_change, decode_operation
+from bus_kv.protocol.events import OperationRecord, decode_operation
+from bus_kv.protocol.messages import Heartbeat, ReplicaReport, checked_change
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
 from coordinator.admin.operations import Operations
@@ -41,7 +41,7 @@ class Moving(Cluster):
         self.slow: set[str] = set()
         """Nodes that fail to create the part."""
         self.gains: list[Group] = []
-        self.operations, self.events = Operations(), list[dict[str, Any]]()
+        self.operations, self.events = Operations(), list[OperationRecord]()
         self._beat()
         self.replace_coordinator()
 
@@ -133,8 +133,8 @@ class Moving(Cluster):
         return self.map.shards["s2"].group == "g2"
 
     def story(self) -> list[str]:
-        reported = [decode_operation(encode_json(e)) for e in self.events if e["kind"] == "shards"]
-        return [e["phase"] if e["state"] == "under_way" else e["state"] for e in reported]
+        reported = [decode_operation(e.encode()) for e in self.events if e.kind == "shards"]
+        return [e.phase if e.state == "under_way" else e.state for e in reported]
 
 
 def beside(nodes: str) -> Moving:
@@ -232,7 +232,7 @@ def test_a_shard_reaches_a_group_of_another_factor(old: str, new: str) -> None:
     target = a_group("g2", members=members_of(new), factor=len(new.split()))
     cluster = Moving(giver, target, LEFT, replace(RIGHT, to="g2"))
     assert (cluster.has_moved(), cluster.gains[-1].members) == (True, target.members)
-    copies = [e["to"] for e in cluster.events if e["group"][0] == "t" and e["kind"] != "shards"]
+    copies = [e.target for e in cluster.events if str(e.group)[0] == "t" and e.kind != "shards"]
     assert {*copies} <= {*new.split()}
 
 

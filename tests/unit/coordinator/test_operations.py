@@ -5,15 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import pytest
 
-from bus_kv.core.operations import operations_in
+from bus_kv.core.operations import fraction_copied, operations_in
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.messages import decode_operation
-from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState
+from bus_kv.protocol.events import OperationRecord, decode_operation
+from bus_kv.protocol.public_map import PublicGroup, PublicMap
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, public_node
 from coordinator.admin.operations import KINDS, Operations, trace_operation
 from coordinator.view import ClusterView
 from tests.support.maps import a_group, a_map, a_node, a_shard
@@ -22,25 +24,21 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Span
 
 
-def group(id: str, **fields: Any) -> dict[str, Any]:
-    base = {"id": id, "state": "active", "primary": "n1", "members": ["n1", "n2"], "learners": []}
-    return base | fields
+def group(id: str, **fields: Any) -> PublicGroup:
+    return msgspec.structs.replace(PublicGroup(id, 1, "active", "n1", ["n1", "n2"], [], 3), **fields)
 
 
 def test_the_map_shows_operations_with_their_progress() -> None:
-    map = {
-        "nodes": [{"id": "n1", "state": "up"}, {"id": "n2", "state": "draining"}],
-        "groups": [
-            group("calm"),
-            group("g1", move=["n2", "n3"], learners=["n3"]),
-            group("g2", learners=["n4"], members=["n1"]),
-            group("g3", state="recovering"),
-            group("g4", learners=["n4"], members=["n1"]),
-        ],
-    }
-    log = {"commit_seq": 200, "replicas": [{"node": "n3", "last_seq": 50, "copied": 0.0}]}
-    snapshot = {"commit_seq": 200, "replicas": [{"node": "n4", "last_seq": 0, "copied": 0.7}]}
-    found = [tuple(operation.values()) for operation in operations_in(map, {"g1": log, "g4": snapshot})]
+    nodes = [public_node(a_node("n1")), public_node(a_node("n2", NodeState.DRAINING))]
+    groups = [
+        group("calm"),
+        group("g1", move=("n2", "n3"), learners=["n3"]),
+        group("g2", learners=["n4"], members=["n1"]),
+        group("g3", state="recovering"),
+        group("g4", learners=["n4"], members=["n1"]),
+    ]
+    progress = {("g1", "n3"): fraction_copied(50, 0.0, 200), ("g4", "n4"): fraction_copied(0, 0.7, 200)}
+    found = [*map(msgspec.structs.astuple, operations_in(PublicMap(1, 1, {}, groups, [], nodes), progress))]
     assert found == [
         ("drain-n2", "drain", None, None, "n2", None, "moving", None, 3),
         ("move-g1", "move", "g1", None, "n2", "n3", "copying", 0.25, None),
@@ -63,7 +61,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.operations, self.view, self.now_ms = Operations(), ClusterView(), 1000
-        self.events: list[dict[str, Any]] = []
+        self.events: list[OperationRecord] = []
         self.spans: list[Span] = []
 
     def take(self, *groups: Group, **fields: Any) -> list[tuple[str, str]]:
@@ -73,10 +71,10 @@ class Recorder:
         now_ns = self.now_ms * MILLISECOND_NS
         found = [*self.operations.on_map(map, self.view, now_ns)]
         for event in found:
-            assert decode_operation(encode_json(event)) == event
+            assert decode_operation(event.encode()).fields() == event.fields()
             trace_operation(event, Tracer(b"", lambda: 0, self.spans.append))
         self.events += found
-        return [(e["id"], e["phase"] if e["duration_ms"] is None else e["state"]) for e in found]
+        return [(e.id, e.phase if e.duration_ms is None else e.state) for e in found]
 
     def traced(self) -> list[tuple[str, int]]:
         """Return the name and the milliseconds of each span."""
@@ -89,7 +87,7 @@ def test_a_move_is_published_and_traced_phase_by_phase() -> None:
     assert recorder.take(G1) == []
     assert recorder.take(move) == [("move-g1", "copying")]
     assert recorder.take(replace(move, learners=(N3,))) == []
-    assert [o["kind"] for o in recorder.operations.in_progress(*KINDS)] == ["move"]
+    assert [o.kind for o in recorder.operations.in_progress(*KINDS)] == ["move"]
     assert recorder.take(replace(joined, state=RECOVERING)) == [("move-g1", "joining")]
     assert recorder.take(replace(joined, primary="n3")) == [("move-g1", "handing over")]
     left = replace(joined, primary="n3", members=(N2, N3))
@@ -105,7 +103,7 @@ def test_a_move_is_published_and_traced_phase_by_phase() -> None:
     ]
     assert recorder.operations.durations["move", "done"].count == 1
     [known] = recorder.operations.find("move-g1")
-    assert (known["state"], known["duration_ms"]) == ("done", 50)
+    assert (known.state, known.duration_ms) == ("done", 50)
 
 
 def test_splits_and_merges_last_for_one_compare_and_set() -> None:
@@ -113,8 +111,8 @@ def test_splits_and_merges_last_for_one_compare_and_set() -> None:
     halves = a_map(a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
     for old, new in ((whole, halves), (halves, replace(whole, merged={"s2": "s1"}))):
         [event] = recorder.operations.on_change(old, new, 13 * MILLISECOND_NS, 10 * MILLISECOND_NS)
-        assert decode_operation(encode_json(event)) == event
-        assert (event["state"], event["group"]) == ("done", "g1")
+        assert decode_operation(event.encode()).fields() == event.fields()
+        assert (event.state, event.group) == ("done", "g1")
         trace_operation(event, Tracer(b"", lambda: 0, recorder.spans.append))
     assert recorder.traced() == [("split s1", 3), ("recording", 3), ("merge s2", 3), ("recording", 3)]
 
@@ -144,7 +142,7 @@ def test_progress_is_published_only_when_it_changes() -> None:
     recorder.take(G1, G2, nodes=[node])
     fewer = a_map(G1, nodes=[node])
     [event] = recorder.operations.on_tick(fewer, recorder.view)
-    assert event["replicas_left"] == 1
+    assert event.replicas_left == 1
     assert [*recorder.operations.on_tick(fewer, recorder.view)] == []
 
 
@@ -157,7 +155,7 @@ def test_a_standby_continues_an_operation_from_its_events() -> None:
     assert second.take(move) == []
     done = replace(G1, members=(N2, N3), primary="n2")
     assert second.take(done) == [("move-g1", "done")]
-    assert second.events[-1]["duration_ms"] == 1010
+    assert second.events[-1].duration_ms == 1010
 
 
 @pytest.mark.parametrize(
@@ -167,4 +165,4 @@ def test_a_forged_event_is_refused(forged: dict[str, Any]) -> None:
     recorder = Recorder()
     recorder.take(replace(G1, move=("n1", "n3")))
     with pytest.raises(MalformedRequest):
-        decode_operation(encode_json(recorder.events[0] | forged))
+        decode_operation(encode_json(recorder.events[0].fields() | forged))

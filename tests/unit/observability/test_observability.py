@@ -12,6 +12,9 @@ import pytest
 from opentelemetry import trace
 
 from bus_kv.core.operations import summary
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.events import Timeline
 from bus_kv.runtime.otlp import is_otlp_enabled
 from observability import log as log_module
 from observability.catalogue import PROCESS, SERVER_METRICS, prometheus_label
@@ -139,6 +142,7 @@ def test_a_forged_timeline_does_not_crash_a_process() -> None:
         "suspected": 7,
         "state": "completed",
     }
-    assert summary(timeline) == "group g1 has another primary; its timeline cannot be read"
+    with pytest.raises(MalformedRequest):
+        shaped(timeline, Timeline)
     timeline["suspected"] = None
-    assert summary(timeline).endswith("| 0 ms: last sign of life from n1")
+    assert summary(shaped(timeline, Timeline)).endswith("| 0 ms: last sign of life from n1")

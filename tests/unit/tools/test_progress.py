@@ -65,5 +65,5 @@ async def test_progress_is_shown_only_on_a_terminal(
 
 async def test_progress_does_not_go_backward_when_nodes_disagree() -> None:
     db: Any = Db(0.48, 0.01)
-    reported = [(await progress.operations_of(db))[0]["progress"] for _ in range(3)]
+    reported = [(await progress.operations_of(db))[0].progress for _ in range(3)]
     assert reported == [0.48] * 3
