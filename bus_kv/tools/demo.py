@@ -202,7 +202,7 @@ async def _change(demo: Demo) -> None:
 
 
 @dataclass
-class _Stream:
+class _WriteStats:
     """Statistics of a continuous stream of writes."""
 
     acknowledged: int = 0
@@ -228,7 +228,7 @@ class _Stream:
 async def _crash(demo: Demo) -> None:
     primary = await _primary(demo)
     say(f"\nKilling the primary, {primary}, with kill -9 during a stream of writes")
-    stream = _Stream()
+    stream = _WriteStats()
     count = _STREAM_WRITERS * _STREAM_WRITES_EACH
 
     async def write(code_point: int) -> None:
@@ -253,7 +253,7 @@ async def _primary(demo: Demo) -> str:
     return (await demo.db.map()).shards[0].primary
 
 
-async def _write_once(demo: Demo, stream: _Stream, code_point: int, number: int) -> None:
+async def _write_once(demo: Demo, stream: _WriteStats, code_point: int, number: int) -> None:
     key, value, started = key_of(code_point), record(code_point, write=number), perf_counter()
     while True:
         try:
@@ -266,7 +266,7 @@ async def _write_once(demo: Demo, stream: _Stream, code_point: int, number: int)
     stream.record(started)
 
 
-async def _kill_and_restart(cluster: LocalCluster, primary: str, stream: _Stream) -> None:
+async def _kill_and_restart(cluster: LocalCluster, primary: str, stream: _WriteStats) -> None:
     await stream.reached.wait()
     stream.killed_at = perf_counter()
     await cluster.kill(primary)
@@ -321,7 +321,7 @@ async def _history(demo: Demo) -> None:
 async def _grow(demo: Demo) -> None:
     """Add a node and watch the cluster rebalance automatically."""
     say("\nAdding a node: the cluster rebalances automatically while writes continue")
-    stream, stop = _Stream(), asyncio.Event()
+    stream, stop = _WriteStats(), asyncio.Event()
 
     async def write(code_point: int) -> None:
         numbers = count()

@@ -17,7 +17,7 @@ from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, Shard, ShardState, settings_of
 from coordinator.balance.nodes import (
-    Count,
+    AwaitSizes,
     Lead,
     MoveReplica,
     MoveShards,
@@ -285,7 +285,7 @@ def rebalance_plan(map: ShardMap, view: ClusterView, steps_max: int = STEPS_MAX)
             break
         for step in steps:
             forecast.take(step)
-        if isinstance(steps[0], Count):
+        if isinstance(steps[0], AwaitSizes):
             break
     sums = {name: sum([step[name] for step in forecast.steps]) for name in ("bytes", "copied")}
     return {"steps": forecast.steps, **sums, **({"more": True} if steps else {})}
@@ -350,7 +350,7 @@ class Forecast:
                 self._normalize()
             case Split(id, by_load):
                 self._split(self.map.shards[id], by_load)
-            case Count(id):
+            case AwaitSizes(id):
                 self._add("count", group=id)
 
     def _add(self, kind: str, route: tuple[object, ...] = (), **fields: object) -> None:

@@ -73,13 +73,13 @@ class Split:
 
 
 @dataclass(frozen=True, slots=True)
-class Count:
+class AwaitSizes:
     """A wait for the sizes of a group. It also blocks all later planners."""
 
     group: str
 
 
-Step: TypeAlias = MoveReplica | Lead | MoveShards | Split | Count
+Step: TypeAlias = MoveReplica | Lead | MoveShards | Split | AwaitSizes
 
 
 # ---- planners ----
@@ -213,7 +213,7 @@ def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
 
     swaps = plan_swaps(sizes, weights, view.knobs.balance_bytes_min, can)
     late = [id for id in map.groups if swaps and view.loads.current(id, map) is None]
-    return [Count(late[0])] if late else [MoveReplica(*swap) for swap in swaps]
+    return [AwaitSizes(late[0])] if late else [MoveReplica(*swap) for swap in swaps]
 
 
 def _keeps_zones(group: Group, source: str, target: str, map: ShardMap) -> bool:

@@ -20,7 +20,7 @@ from bus_kv.protocol.admin import (
     MoveRequest,
 )
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
-from coordinator.balance.nodes import GAIN_MIN, UNEVEN, Count, MoveShards, Split, is_uneven
+from coordinator.balance.nodes import GAIN_MIN, UNEVEN, AwaitSizes, MoveShards, Split, is_uneven
 from coordinator.groups.roles import busy_groups, by_factor, can_take, nodes_of, unused_ids
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def missing_group(map: ShardMap, view: ClusterView) -> list[Step]:
         if len(groups) >= wanted:
             continue
         if late := [g.id for g in groups if view.loads.current(g.id, map) is None]:
-            return [Count(late[0])]
+            return [AwaitSizes(late[0])]
         share = (total + sum([len(map.shards_of(group.id)) for group in groups])) / wanted
         for giver in sorted(groups, key=lambda g: -_bytes(g, view) - len(map.shards_of(g.id))):
             if steps := _divide(giver.id, share, map, view):
@@ -118,7 +118,7 @@ def missing_group(map: ShardMap, view: ClusterView) -> list[Step]:
 def _divide(giver: str, share: float, map: ShardMap, view: ClusterView) -> list[Step]:
     sizes, taker = sizes_of(giver, map, view), next(unused_ids(map))
     if sizes is None:
-        return [Count(giver)]
+        return [AwaitSizes(giver)]
     sizes = {id: size + 1 for id, size in sizes.items()}  # divide empty shards by count
     chosen = select_shards(sizes, min(share, sum(sizes.values()) / 2), taker, map, view)
     if isinstance(chosen, Split):
@@ -269,7 +269,7 @@ def _rate(group: str, view: ClusterView) -> float:
 def _share_load(giver: str, taker: str, primary: str, map: ShardMap, view: ClusterView) -> list[Step]:
     rates, others = rates_of(giver, map, view), rates_of(taker, map, view)
     if rates is None or others is None:
-        return [Count(giver if rates is None else taker)]
+        return [AwaitSizes(giver if rates is None else taker)]
     more, less = sum(rates.values()), sum(others.values())
     if not is_uneven(more, less, view.knobs.balance_load_min):
         return []
@@ -301,9 +301,9 @@ def _share_bytes(giver: str, taker: str, gap: float, groups: list[str], map: Sha
     sizes, rates = sizes_of(giver, map, view), rates_of(giver, map, view)
     others = rates_of(taker, map, view)
     if sizes is None or rates is None:
-        return [Count(giver)]
+        return [AwaitSizes(giver)]
     if others is None or view.loads.current(taker, map) is None:
-        return [Count(taker)]
+        return [AwaitSizes(taker)]
     more, less = sum(rates.values()), sum(others.values())
     rest = [_rate(id, view) for id in groups if id not in (giver, taker)]
     for amounts in (sizes, {id: size for id, size in sizes.items() if not rates[id]}):

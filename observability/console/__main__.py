@@ -18,7 +18,7 @@ from bus_kv.runtime.process import stop_event
 from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from observability.console.app import application
-from observability.console.guard import Guard, Rules
+from observability.console.guard import AccessGuard, Rules
 from observability.console.monitor import monitoring
 from observability.console.state import Console
 from observability.console.top import top
@@ -77,7 +77,7 @@ async def console(
             call.out.warning("the password crosses the network unencrypted: add --https-cert")
         async with call.client() as db, monitoring(db, call.options) as monitor:
             state = Console(db, monitor, read_only, jaeger.rstrip("/"), backups)
-            server = _server(Guard(application(state), rules), https_cert, https_key)
+            server = _server(AccessGuard(application(state), rules), https_cert, https_key)
             stop = stop_event()
             serving = asyncio.create_task(server.serve([listener]))
             serving.add_done_callback(lambda _: stop.set())
@@ -102,7 +102,7 @@ def _listener(host: str, port: int | None) -> socket.socket:
     raise CommandFailed("LISTEN", f"cannot listen on {host}: {reason}: choose another --host or --port")
 
 
-def _server(app: Guard, cert: Path | None, key: Path | None) -> uvicorn.Server:
+def _server(app: AccessGuard, cert: Path | None, key: Path | None) -> uvicorn.Server:
     # Event streams never end, so the shutdown cancels them. uvicorn would log each with a traceback.
     logging.getLogger("uvicorn").setLevel(logging.CRITICAL)
     config = uvicorn.Config(

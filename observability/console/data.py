@@ -145,7 +145,7 @@ async def _traces(console: Console, keyspace: str, key: bytes) -> dict[Any, str]
     return {}
 
 
-class Write(Struct, forbid_unknown_fields=True):
+class ConsoleWrite(Struct, forbid_unknown_fields=True):
     keyspace: str
     key: str
     value: str | None
@@ -158,7 +158,7 @@ class Write(Struct, forbid_unknown_fields=True):
     """The expiry to keep. A TTL would shift it by the difference between the clocks, and could end the key at once."""
 
 
-async def write(console: Console, body: Write) -> Any:
+async def write(console: Console, body: ConsoleWrite) -> Any:
     """Write or delete a key, unless it has changed since the user saw it."""
     db, key, keyspace, version = console.db, unescaped(body.key), body.keyspace, None
     if body.version is not None:

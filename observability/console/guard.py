@@ -41,7 +41,7 @@ class Rules:
     """`user:password`, or empty for no login."""
 
 
-class Guard:
+class AccessGuard:
     """ASGI middleware around the whole application."""
 
     def __init__(self, app: ASGIApp, rules: Rules) -> None:

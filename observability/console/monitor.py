@@ -71,7 +71,7 @@ class TakeoverShown(TypedDict):
     aftermath: list[str]
 
 
-class Monitor:
+class ClusterMonitor:
     def __init__(self, db: Client, bus: NatsBus, root: str) -> None:
         self._db, self.bus, self.root = db, bus, root
         self.map = PublicMap(map_version=-1, format=0, keyspaces={}, groups=[], shards=[], nodes=[])
@@ -345,11 +345,11 @@ async def _wait(awaited: Awaitable[bool], timeout_s: float) -> bool:
 
 
 @asynccontextmanager
-async def monitoring(db: Client, options: ConnectOptions) -> AsyncIterator[Monitor]:
+async def monitoring(db: Client, options: ConnectOptions) -> AsyncIterator[ClusterMonitor]:
     """Run a monitor during the block. Raises BusUnreachable."""
     subjects = Subjects(options.root)
     bus = NatsBus(options, lambda: monitor.on_reconnected())
-    monitor = Monitor(db, bus, options.root)
+    monitor = ClusterMonitor(db, bus, options.root)
     await bus.open()
     task = asyncio.create_task(monitor.run())
     try:

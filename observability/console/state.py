@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
-    from observability.console.monitor import Monitor
+    from observability.console.monitor import ClusterMonitor
 
 
 @dataclass
 class Console:
     db: Client
-    monitor: Monitor
+    monitor: ClusterMonitor
     is_read_only: bool
     jaeger_url: str
     backups: str

@@ -17,7 +17,7 @@ from rich.text import Text
 from bus_kv.runtime.process import UNREACHABLE
 from bus_kv.tools.cli.command import Call, CommandFailed, stop_on_sigterm
 from bus_kv.tools.cli.output import show
-from observability.console.monitor import PROBE_S, Monitor, monitoring
+from observability.console.monitor import PROBE_S, ClusterMonitor, monitoring
 from observability.console.views import cluster_view
 
 WINDOW_S = 60
@@ -60,7 +60,7 @@ async def top(
             terminal.print(Group(*_screen(monitor, 1000, terminal.width)))
 
 
-def _screen(monitor: Monitor, height: int, width: int) -> Iterator[RenderableType]:
+def _screen(monitor: ClusterMonitor, height: int, width: int) -> Iterator[RenderableType]:
     """Yield the parts of the screen, the most important first. The terminal cuts off what does not fit."""
     cluster, load = cluster_view(monitor), monitor.history.view(WINDOW_S)
     totals = (

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.events import ClusterOperation
     from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
     from bus_kv.protocol.status import ClusterStats
-    from observability.console.monitor import Monitor, TakeoverShown
+    from observability.console.monitor import ClusterMonitor, TakeoverShown
 
 
 Role = Literal["primary", "backup", "learner"]
@@ -59,7 +59,7 @@ class ClusterShown(TypedDict):
     takeovers: list[TakeoverShown]
 
 
-def cluster_view(monitor: Monitor) -> ClusterShown:
+def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
     """Return the verdict, the nodes with their replicas, the groups, and what is under way."""
     map, stats, health = monitor.map, monitor.stats, monitor.health
     problem = monitor.problem if monitor.bus.is_connected else "the connection to NATS is lost"
@@ -109,7 +109,7 @@ def cluster_view(monitor: Monitor) -> ClusterShown:
     }
 
 
-def _node(monitor: Monitor, node: PublicNode) -> NodeShown:
+def _node(monitor: ClusterMonitor, node: PublicNode) -> NodeShown:
     probed = monitor.nodes.get(node.id, Probed())
     is_silent = probed.silent_since_s and node.state != "down"
     reply, cpu = None if probed.silent_since_s else probed.reply, None

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Responded
     from bus_kv.runtime.connection import ConnectOptions
-    from bus_kv.tools.bench.workloads import Plan
+    from bus_kv.tools.bench.workloads import BenchPlan
 
 _COLUMNS = ["workload", "callers", "keys/s", *LATENCIES, "x echo", "x log"]
 _READY_DEADLINE_S = 10.0
@@ -52,7 +52,7 @@ class _Caller:
         return await future
 
 
-async def measure_floors(plan: Plan, setup: Setup) -> Rows:
+async def measure_floors(plan: BenchPlan, setup: Setup) -> Rows:
     """Measure the workloads, and both floors for their callers and sizes. Raises ClusterError, BusUnreachable."""
     data = plan.data()
     key_bytes = len(data.keys[0])

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench.cpu import cpu_s
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Plan, in_chunks
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, in_chunks
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -29,7 +29,7 @@ _IDLE_CORES = 0.03
 
 
 @dataclass(frozen=True, slots=True)
-class Experiment(Plan):
+class Experiment(BenchPlan):
     rounds: int
     shards: Sequence[int] = ()
     keyspaces: int = 0

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from bus_kv.client.client import Client
     from bus_kv.tools.bench.measure import Timing
-    from bus_kv.tools.bench.workloads import Plan, Setup
+    from bus_kv.tools.bench.workloads import BenchPlan, Setup
 
 ROOT = Path(__file__).parents[2]
 BUS_KV, JETSTREAM, ETCD, REDIS = "bus_kv", "JetStream KV", "etcd", "Redis"
@@ -84,7 +84,7 @@ class Load:
 class Stores:
     """The running stores by name, and a client of bus_kv for its administration."""
 
-    def __init__(self, plan: Plan, generator: Path) -> None:
+    def __init__(self, plan: BenchPlan, generator: Path) -> None:
         self.by_name: dict[str, Store] = {}
         self.db: Client
         self._plan, self._generator = plan, generator
@@ -160,7 +160,7 @@ async def output_of(what: str, *argv: str | Path) -> str:
 
 
 @asynccontextmanager
-async def running(plan: Plan, setup: Setup, peers: Sequence[str] = ()) -> AsyncIterator[Stores]:
+async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> AsyncIterator[Stores]:
     """Start bus_kv on three nats-servers, and these peers. All have the keys of the plan, and are quiet.
 
     Raises CommandFailed, NatsServerError or ClusterError.

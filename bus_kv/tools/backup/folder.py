@@ -53,7 +53,7 @@ class Damaged(BackupError):
     """A file is missing, or is not what its manifest describes."""
 
 
-class Row(NamedTuple):
+class BackupRow(NamedTuple):
     """A change of a key. A value from the export of a full backup has no `time`."""
 
     key: bytes
@@ -122,15 +122,15 @@ def table_of_records(keyspace: str, records: Any) -> Any:
     return pa.table([added[name] if name in added else records[name] for name in _SCHEMA.names], schema=_SCHEMA)
 
 
-def table_of_changes(keyspace: str, rows: Sequence[Row]) -> Any:
+def table_of_changes(keyspace: str, rows: Sequence[BackupRow]) -> Any:
     columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
     return pa.table(columns, schema=_SCHEMA) if rows else _SCHEMA.empty_table()
 
 
-def rows_of(table: Any) -> list[Row]:
-    """Convert a table with the columns of `Row`."""
+def rows_of(table: Any) -> list[BackupRow]:
+    """Convert a table with the columns of `BackupRow`."""
     columns = [column.cast(pa.int64()) if column.type == _TIME else column for column in table.columns]
-    return [*map(Row, *[column.to_pylist() for column in columns])]
+    return [*map(BackupRow, *[column.to_pylist() for column in columns])]
 
 
 def backup_id(time_ms: int, run: str) -> str:
@@ -250,11 +250,11 @@ class Folder:
         raise Damaged(f"{self.name}/{file.path} is damaged: {problem}")
 
     def read_table(self, file: DataFile) -> Any:
-        """Return an Arrow table with the columns of `Row`."""
+        """Return an Arrow table with the columns of `BackupRow`."""
         data = self.read_checked(file)
         with self._failing(f"decode {file.path}"):
             table = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(use_threads=False)
-            return table.select(Row._fields)
+            return table.select(BackupRow._fields)
 
     # ---- deletion ----
 

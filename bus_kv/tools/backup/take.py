@@ -18,9 +18,9 @@ from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
 from bus_kv.tools.backup.export import export
 from bus_kv.tools.backup.folder import (
     BackupError,
+    BackupRow,
     Chain,
     Manifest,
-    Row,
     Saved,
     backup_id,
     table_of_changes,
@@ -45,7 +45,7 @@ AHEAD_MS_MAX = 60_000
 
 
 @dataclass(slots=True)
-class _Stream:
+class _KeyspaceProgress:
     """The progress of one keyspace."""
 
     keyspace: str
@@ -75,7 +75,7 @@ class Backup:
         self._previous: Manifest | None = None
         self._cut: dict[str, Any] = {}
         """The newest reply to `cut`."""
-        self._streams: dict[str, _Stream] = {}
+        self._streams: dict[str, _KeyspaceProgress] = {}
         self._restarts = Counter[str]()
 
     async def plan(self, keyspaces: Collection[str] = (), *, full: bool = False) -> list[str]:
@@ -140,7 +140,7 @@ class Backup:
         for name in self._streams.keys() - names:
             await self._discard(name)
         for name in names:
-            stream = _Stream(name, existing[name]["cursor"], None, self._cut["recovered"])
+            stream = _KeyspaceProgress(name, existing[name]["cursor"], None, self._cut["recovered"])
             self._streams.setdefault(name, stream)
 
     async def _read_all(self) -> bool:
@@ -165,13 +165,13 @@ class Backup:
                 await self._discard(name)
         return not unscanned and len(self._streams) == len(streams)
 
-    async def _scan(self, stream: _Stream) -> None:
+    async def _scan(self, stream: _KeyspaceProgress) -> None:
         async with aclosing(export(self._db, stream.keyspace, Cursor.decode(stream.cursor))) as tables:
             async for records in tables:
                 await self._add(stream, table_of_records(stream.keyspace, records))
         stream.is_scanned = True
 
-    async def _read_changes(self, stream: _Stream) -> None:
+    async def _read_changes(self, stream: _KeyspaceProgress) -> None:
         name, text = stream.keyspace, self._cut["keyspaces"][stream.keyspace]["cursor"]
         end, pause_s = Cursor.decode(text), 0.0
         policy = keyspace_in(end.prefix)[1]
@@ -188,7 +188,7 @@ class Backup:
             await asyncio.sleep(pause_s)
             changes = await watch.fetch(0)
             inside = filter(is_inside, changes)
-            rows = [Row(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
+            rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
             await self._add(stream, table_of_changes(name, rows))
             # A replica may learn of the last commits only with the next keepalive.
             pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
@@ -197,7 +197,7 @@ class Backup:
             await self._db.watch(keyspace=name, since=text, keys_only=True)
         stream.cursor = text
 
-    async def _add(self, stream: _Stream, table: Any) -> None:
+    async def _add(self, stream: _KeyspaceProgress, table: Any) -> None:
         if not table.num_rows:
             return
         stream.tables.append(table)
@@ -208,7 +208,7 @@ class Backup:
         if stream.size >= FILE_BYTES or stream.rows >= FILE_ROWS:
             await self._write(stream)
 
-    async def _write(self, stream: _Stream) -> None:
+    async def _write(self, stream: _KeyspaceProgress) -> None:
         tables, stream.tables, stream.rows, stream.size = stream.tables, [], 0, 0
         if tables:
             self._file_count += 1
@@ -219,7 +219,7 @@ class Backup:
         for file in self._streams.pop(keyspace).files:
             await asyncio.to_thread(self._folder.delete_file, file.path)
 
-    def _saved(self, id: str, stream: _Stream) -> Saved:
+    def _saved(self, id: str, stream: _KeyspaceProgress) -> Saved:
         at_cut, size = self._cut["keyspaces"][stream.keyspace], sum(f.bytes for f in stream.files)
         previous, base, chain = None, id, Chain(1, size, 0)
         if stream.continues and self._previous:

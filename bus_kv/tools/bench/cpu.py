@@ -14,7 +14,7 @@ from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, lo
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Data, Plan
+    from bus_kv.tools.bench.workloads import BenchPlan, Data
 
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PROC = Path("/proc")
@@ -68,7 +68,7 @@ def _read(stat: Path) -> tuple[str, float]:
 # ---- bench --profile ----
 
 
-async def measure_profile(plan: Plan, setup: Setup) -> Rows:
+async def measure_profile(plan: BenchPlan, setup: Setup) -> Rows:
     """Profile each workload in a private cluster. `cpu_us` is per operation. Raises ClusterError."""
     setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
     async with (
@@ -85,7 +85,9 @@ async def measure_profile(plan: Plan, setup: Setup) -> Rows:
         return profiles
 
 
-async def _profile(cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: Plan) -> dict[str, Any]:
+async def _profile(
+    cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: BenchPlan
+) -> dict[str, Any]:
     callers = plan.callers_of(workload)
     await run(db, workload, data, callers, Timing(0.0, plan.timing.warmup_s))
     pids = {"client": os.getpid(), **cluster.pids}

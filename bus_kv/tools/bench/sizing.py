@@ -8,12 +8,12 @@ import os
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench.cpu import cpu_s, peak_bytes
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Plan, Rows, Setup
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Rows, Setup
 
 SINGLE_WRITES_MAX = 2000
 
 
-async def measure_sizing(plan: Plan, setup: Setup) -> Rows:
+async def measure_sizing(plan: BenchPlan, setup: Setup) -> Rows:
     """Write keys of 16 bytes with random values: from one caller, then from many, then again. Raises ClusterError.
 
     A row has the CPU time per write of the primary, of a backup and of NATS, and the sizes on the primary afterwards.

@@ -47,7 +47,7 @@ class Distribution(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BenchPlan:
     workloads: Sequence[Workload]
     callers: int
     keys: int
@@ -84,7 +84,7 @@ class Setup:
 
 
 async def measure_all(
-    db: Client, plan: Plan, data: Data, note: Callable[[str], None], *, is_shared: bool
+    db: Client, plan: BenchPlan, data: Data, note: Callable[[str], None], *, is_shared: bool
 ) -> list[dict[str, Any]]:
     """Measure each workload with one caller and with many. In a shared cluster, delete the keys afterwards."""
     note(f"loading {plan.keys:,} keys")

@@ -47,7 +47,7 @@ _PROGRESS_INTERVAL_S = 0.25
 _SEED = 1
 
 
-class Operation(StrEnum):
+class YcsbOperation(StrEnum):
     READ = "read"
     UPDATE = "update"
     INSERT = "insert"
@@ -60,8 +60,8 @@ class Mix:
     """`percent` of the operations are `first`, and the others are `second`."""
 
     percent: int
-    first: Operation
-    second: Operation | None = None
+    first: YcsbOperation
+    second: YcsbOperation | None = None
     prefers_latest: bool = False
 
     def __str__(self) -> str:
@@ -70,18 +70,18 @@ class Mix:
 
 
 MIXES = {
-    "A": Mix(50, Operation.READ, Operation.UPDATE),
-    "B": Mix(95, Operation.READ, Operation.UPDATE),
-    "C": Mix(100, Operation.READ),
-    "F": Mix(50, Operation.READ, Operation.READ_MODIFY_WRITE),
-    "D": Mix(95, Operation.READ, Operation.INSERT, prefers_latest=True),
-    "E": Mix(95, Operation.SCAN, Operation.INSERT),
+    "A": Mix(50, YcsbOperation.READ, YcsbOperation.UPDATE),
+    "B": Mix(95, YcsbOperation.READ, YcsbOperation.UPDATE),
+    "C": Mix(100, YcsbOperation.READ),
+    "F": Mix(50, YcsbOperation.READ, YcsbOperation.READ_MODIFY_WRITE),
+    "D": Mix(95, YcsbOperation.READ, YcsbOperation.INSERT, prefers_latest=True),
+    "E": Mix(95, YcsbOperation.SCAN, YcsbOperation.INSERT),
 }
 """In YCSB's order: the workloads that add records come last."""
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class YcsbRow:
     workload: str
     mix: str
     result: Result
@@ -93,17 +93,17 @@ class Row:
 
 
 async def measure_ycsb(
-    table: Table, callers: int, timing: Timing, cluster: LocalCluster | None, show: Show
-) -> list[Row]:
+    table: YcsbTable, callers: int, timing: Timing, cluster: LocalCluster | None, show: Show
+) -> list[YcsbRow]:
     """Load the table and run each workload. Without a private `cluster`, delete the records afterwards."""
 
-    async def row(name: str, mix: str, work: Callable[[], Awaitable[Result]]) -> Row:
+    async def row(name: str, mix: str, work: Callable[[], Awaitable[Result]]) -> YcsbRow:
         before_s = _nodes_cpu_s(cluster)
         result = await work()
         after_s = _nodes_cpu_s(cluster)
         if before_s is None or after_s is None:
-            return Row(name, mix, result, None)
-        return Row(name, mix, result, round((after_s - before_s) * 1e6 / result.operations, 1))
+            return YcsbRow(name, mix, result, None)
+        return YcsbRow(name, mix, result, round((after_s - before_s) * 1e6 / result.operations, 1))
 
     def run(mix: Mix, seconds: float) -> Awaitable[Result]:
         return run_callers(table.operate, [mix], callers=callers, timing=Timing(0.0, seconds))
@@ -144,7 +144,7 @@ async def _tick(show: Callable[[float], None], timing: Timing) -> None:
 # ---- operations ----
 
 
-class Table:
+class YcsbTable:
     """YCSB's table. A record's key follows from its number, so no list of keys is kept."""
 
     def __init__(self, db: Client, records: int, prefix: str = "") -> None:
@@ -180,19 +180,19 @@ class Table:
         db, rng = self._db, self._rng
         operation = mix.second if mix.second and rng.random() * 100 >= mix.percent else mix.first
         match operation:
-            case Operation.READ:
+            case YcsbOperation.READ:
                 await db.get(self._pick(mix))
-            case Operation.UPDATE:
+            case YcsbOperation.UPDATE:
                 await _write(db.put, self._pick(mix), record(rng))
-            case Operation.READ_MODIFY_WRITE:  # without a condition, as in YCSB
+            case YcsbOperation.READ_MODIFY_WRITE:  # without a condition, as in YCSB
                 key = self._pick(mix)
                 await db.get(key)
                 await _write(db.put, key, record(rng))
-            case Operation.SCAN:
+            case YcsbOperation.SCAN:
                 end = self._prefix + b":"  # sorts after all digits, and keeps the scan out of other users' keys
                 async for _ in db.scan(self._pick(mix), end, limit=rng.randint(1, SCAN_RECORDS_MAX)):
                     pass
-            case Operation.INSERT:
+            case YcsbOperation.INSERT:
                 await self._insert()
             case _:
                 assert_never(operation)

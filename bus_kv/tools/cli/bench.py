@@ -15,7 +15,7 @@ from bus_kv.runtime.interpreter import is_optimized
 from bus_kv.tools.bench import cpu, ycsb
 from bus_kv.tools.bench.measure import Timing
 from bus_kv.tools.bench.sizing import measure_sizing
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Distribution, Plan, Rows, Setup, Workload, measure_all
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Distribution, Rows, Setup, Workload, measure_all
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
 from bus_kv.tools.cli.progress import phase_bar
 
@@ -100,7 +100,7 @@ async def bench(
 
     every = [Workload.PUT] if sizing else [Workload.PUT, Workload.PUT_MANY] if profile else WORKLOADS
     workloads = every if workload is Workload.ALL else [workload]
-    plan = Plan(
+    plan = BenchPlan(
         workloads, callers, keys, value_bytes or 100, distribution or Distribution.UNIFORM, Timing(warmup, seconds)
     )
     settings = {"private_cluster": not call.names_nats, "plan": plan}
@@ -134,7 +134,7 @@ def set_up(call: Call, data: Path, nodes: int) -> Iterator[Setup]:
         yield Setup(Path(folder).absolute(), nodes, call.out.note)
 
 
-async def _measure(call: Call, plan: Plan, setup: Setup) -> Rows:
+async def _measure(call: Call, plan: BenchPlan, setup: Setup) -> Rows:
     """Measure the cluster at --nats, or a private one."""
     async with _private_cluster(call, setup) as cluster:
         data = plan.data(_new_prefix())
@@ -146,7 +146,7 @@ async def _ycsb(call: Call, setup: Setup, records: int, callers: int, timing: Ti
         prefix = _new_prefix() if cluster is None else ""
         with phase_bar(call) as show:
             rows = await call.with_client(
-                lambda db: ycsb.measure_ycsb(ycsb.Table(db, records, prefix), callers, timing, cluster, show)
+                lambda db: ycsb.measure_ycsb(ycsb.YcsbTable(db, records, prefix), callers, timing, cluster, show)
             )
     plan = {"callers": callers, "keys": records, "timing": timing}
     results = [row.to_json() for row in rows]

@@ -23,7 +23,7 @@ from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.progress import counting_bar
-from bus_kv.tools.load.dump import Contents, DumpRow, DumpWriter, Settings, whole_file
+from bus_kv.tools.load.dump import Contents, DumpedKeyspace, DumpRow, DumpWriter, whole_file
 from bus_kv.tools.load.rows import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX
 
 if TYPE_CHECKING:
@@ -122,7 +122,9 @@ async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | 
         manifest = await in_thread(lambda: folder.find(backup.moment(at)))
         files = await in_thread(lambda: chains(folder, manifest, names))
         keyspaces = {
-            name: Settings(s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None)
+            name: DumpedKeyspace(
+                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None
+            )
             for name, s in manifest.keyspaces.items()
             if name in files
         }
@@ -139,7 +141,7 @@ async def _contents(db: Client, names: list[str] | None) -> Contents:
             raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
         known = map.keyspaces[name]
         count = shards[name] if known.policy == "hash" else None
-        keyspaces[name] = shaped(unshaped(known) | {"shards": count}, Settings)
+        keyspaces[name] = shaped(unshaped(known) | {"shards": count}, DumpedKeyspace)
     wanted = {shard.id for shard in map.shards if shard.keyspace in keyspaces}
     stats = await db.stats()
     estimate = sum(shard.keys or 0 for shard in stats.shards if shard.id in wanted)
@@ -156,7 +158,7 @@ async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
                 yield DumpRow(name, item["key"], item["value"], item["version"], expires_at)
 
 
-async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, Settings], rename: str | None) -> None:
+async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKeyspace], rename: str | None) -> None:
     """Create the keyspaces of a dump that do not exist (D4). `rename` is a new name for its only keyspace."""
     if rename is not None:
         if len(keyspaces) > 1:

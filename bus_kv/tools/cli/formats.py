@@ -18,7 +18,7 @@ WRAPPED_ROWS_MAX = 1000
 """A longer table is not fitted to the terminal, because that takes about a millisecond per row."""
 
 
-class Format(StrEnum):
+class OutputFormat(StrEnum):
     TABLE = "table"
     JSON = "json"
     CSV = "csv"

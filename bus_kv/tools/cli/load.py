@@ -23,8 +23,8 @@ from bus_kv.tools.cli.load_bucket import BucketCopy, ExtraKeys
 from bus_kv.tools.cli.progress import load_bar
 from bus_kv.tools.load.bucket import Bucket
 from bus_kv.tools.load.dump import DumpReader
-from bus_kv.tools.load.files import Done, Format, Position, ProgressFile, RowsError, identity
-from bus_kv.tools.load.rows import BadRow, Chunk, Shape, chunks, open_rows
+from bus_kv.tools.load.files import Done, FileFormat, Position, ProgressFile, RowsError, identity
+from bus_kv.tools.load.rows import BadRow, RowChunk, Shape, chunks, open_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHUNKS_IN_FLIGHT_MAX = 8
-_SUFFIXES = {f".{format}": format for format in Format} | dict.fromkeys((".ndjson", ".json"), Format.JSONL)
+_SUFFIXES = {f".{format}": format for format in FileFormat} | dict.fromkeys((".ndjson", ".json"), FileFormat.JSONL)
 
 
 async def load(
     call: Call,
     file: Annotated[str | None, typer.Argument(help="'-' reads JSONL from stdin", show_default=False)] = None,
-    format: Annotated[Format | None, typer.Option(help="file format (default: from the file extension)")] = None,
+    format: Annotated[FileFormat | None, typer.Option(help="file format (default: from the file extension)")] = None,
     key_column: Annotated[str, typer.Option(help="column that holds the keys")] = "key",
     value_column: Annotated[str, typer.Option(help="column that holds the values")] = "value",
     json_value: Annotated[bool, typer.Option("--json-value", help="store the whole row as a JSON object")] = False,
@@ -105,7 +105,7 @@ async def load(
         raise UsageError("--follow, --extra-keys and --bucket-config need --from-bucket")
     if file is None:
         raise UsageError("name a file, or a bucket with --from-bucket")
-    kind = format or (Format.JSONL if file == "-" else _SUFFIXES.get(Path(file).suffix.lower()))
+    kind = format or (FileFormat.JSONL if file == "-" else _SUFFIXES.get(Path(file).suffix.lower()))
     if kind is None:
         raise typer.BadParameter(f"cannot infer the format of {file}: use --format")
     source = "stdin" if file == "-" else file
@@ -200,7 +200,7 @@ class _Loader:
 
     call: Call
     stream: BinaryIO
-    kind: Format
+    kind: FileFormat
     shape: Shape
     skip_bad: bool
     saved: ProgressFile | None
@@ -210,7 +210,7 @@ class _Loader:
     """Rows loaded by earlier runs."""
     seconds: float = 0.0
     is_finished: bool = False
-    _in_flight: deque[tuple[asyncio.Task[None], Chunk]] = field(default_factory=deque)
+    _in_flight: deque[tuple[asyncio.Task[None], RowChunk]] = field(default_factory=deque)
     _at_quorum: set[str] = field(default_factory=set)
     """The keyspaces of level ONE, if the file is a dump. At that level a failover could lose loaded rows (D5)."""
 
@@ -219,7 +219,7 @@ class _Loader:
         shape = replace(self.shape, value_bytes_max=(await db.health()).value_bytes_max)
         file: RowFile
         dump = None
-        if self.kind is Format.JSONL and shape.is_plain:
+        if self.kind is FileFormat.JSONL and shape.is_plain:
             file = dump = await self._read(lambda: DumpReader(self.stream))
             if dump.contents is not None:
                 keyspaces = dump.contents.keyspaces
@@ -288,10 +288,10 @@ class _Loader:
                 "use --restart to start over"
             )
 
-    async def _put_all(self, db: Client, reader: Iterator[Chunk], advance: Callable[[], None]) -> None:
+    async def _put_all(self, db: Client, reader: Iterator[RowChunk], advance: Callable[[], None]) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                while isinstance(chunk := await self._read(lambda: _next(reader)), Chunk):
+                while isinstance(chunk := await self._read(lambda: _next(reader)), RowChunk):
                     while self._must_wait(chunk):
                         await self._finish_oldest(advance)
                     self._in_flight.append((group.create_task(self._put(db, chunk)), chunk))
@@ -309,14 +309,14 @@ class _Loader:
         await asyncio.sleep(0)
         return work()
 
-    def _must_wait(self, chunk: Chunk) -> bool:
+    def _must_wait(self, chunk: RowChunk) -> bool:
         """Return whether too many chunks are in flight, or one that shares a key with `chunk` and must finish
         first."""
         return len(self._in_flight) >= CHUNKS_IN_FLIGHT_MAX or not all(
             chunk.rows.keys().isdisjoint(other.rows) for _, other in self._in_flight
         )
 
-    async def _put(self, db: Client, chunk: Chunk) -> None:
+    async def _put(self, db: Client, chunk: RowChunk) -> None:
         keyspace = self._keyspace_of(chunk)
         level = self.where["consistency"] or ("quorum" if keyspace in self._at_quorum else None)
         chunk.drop_expired(int(time() * 1000))
@@ -324,7 +324,7 @@ class _Loader:
             expires_at = chunk.expires_at if ttl_ms is None else None
             await db.put_many(pairs, ttl_ms=ttl_ms, expires_at=expires_at, keyspace=keyspace, consistency=level)
 
-    def _keyspace_of(self, chunk: Chunk) -> str:
+    def _keyspace_of(self, chunk: RowChunk) -> str:
         return self.where["keyspace"] or chunk.keyspace or "default"
 
     async def _finish_oldest(self, advance: Callable[[], None]) -> None:
@@ -345,7 +345,7 @@ class _Loader:
         advance()
 
 
-def _next(reader: Iterator[Chunk]) -> Chunk | RowsError | None:
+def _next(reader: Iterator[RowChunk]) -> RowChunk | RowsError | None:
     """Return the next chunk, or None at the end. An error is returned, so that the chunks in flight can finish."""
     try:
         return next(reader, None)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from bus_kv.client.client import Client
-    from bus_kv.tools.load.bucket import Bucket, Change
+    from bus_kv.tools.load.bucket import Bucket, BucketChange
 
 T = TypeVar("T")
 
@@ -186,7 +186,7 @@ class BucketCopy:
         self.bad += 1
         self.call.out.warning(f"skipped {problem}")
 
-    async def _write(self, db: Client, changes: list[Change]) -> int:
+    async def _write(self, db: Client, changes: list[BucketChange]) -> int:
         """Apply changes of distinct keys. Return the number of deletes among them."""
         deletes: list[bytes] = []
         puts: list[tuple[bytes, bytes]] = []

@@ -31,7 +31,7 @@ BROKEN_CHAIN_CODES = (10070, 10071)
 """JetStream's error codes for a wrong Nats-Expected-Last-Msg-Id and a wrong Nats-Expected-Last-Sequence."""
 
 
-class Message(NamedTuple):
+class Publication(NamedTuple):
     subject: str
     body: bytes
     headers: dict[str, str]
@@ -39,7 +39,7 @@ class Message(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Stream:
+class _TargetStream:
     patterns: list[str]
     is_replicated: bool
     takes_chains: bool
@@ -64,7 +64,7 @@ class Publisher:
         """`subjects` is a pattern that matches all messages. `warn` receives each new reason for a delay."""
         self._bus, self._subjects, self._warn = NatsBus(options, self._on_restored), subjects, warn
         self._api = options.js_api
-        self.streams: dict[str, _Stream] = {}
+        self.streams: dict[str, _TargetStream] = {}
         """The streams that store some of the subjects, by name."""
         self._chain_max = CHAIN_MAX
         """It shrinks while other writers of a stream break the chains, because the rest of a chain is sent in vain."""
@@ -87,7 +87,7 @@ class Publisher:
     async def __aexit__(self, *_: object) -> None:
         await self._bus.close()
 
-    async def publish(self, messages: Sequence[Message]) -> None:
+    async def publish(self, messages: Sequence[Publication]) -> None:
         """Return when all messages have arrived, in order per subject. Retry until then. Raises Forbidden."""
         missing, warned = dict(enumerate(messages)), ""
         while True:
@@ -102,7 +102,7 @@ class Publisher:
                 warned = error.message
                 await asyncio.sleep(RETRY_S)
 
-    async def _send_round(self, missing: dict[int, Message]) -> None:
+    async def _send_round(self, missing: dict[int, Publication]) -> None:
         """Publish messages once, and remove those that are confirmed. Raises BusError and Forbidden."""
         self._replies.clear()
         if asyncio.get_running_loop().time() - self._listed_s > STREAMS_FRESH_S:
@@ -140,13 +140,13 @@ class Publisher:
             stream.last_seq = None
         self._chain_max = max(self._chain_max // 4, 2) if broken else min(2 * self._chain_max, CHAIN_MAX)
 
-    def _plan_round(self, missing: dict[int, Message]) -> list[tuple[int, _Stream | None, Message]]:
+    def _plan_round(self, missing: dict[int, Publication]) -> list[tuple[int, _TargetStream | None, Publication]]:
         """Return the number, the stream and the headers of each message to send now. A chain is contiguous."""
         chains: dict[str, list[int]] = {}
         for i, message in missing.items():
             chains.setdefault(message.subject, []).append(i)
         unstored: list[int] = []
-        planned: list[tuple[int, _Stream | None, Message]] = []
+        planned: list[tuple[int, _TargetStream | None, Publication]] = []
         counts = dict.fromkeys(self.streams, 0)
         for subject, chain in chains.items():
             name = next((n for n, s in self.streams.items() if s.stores(subject)), None)
@@ -172,7 +172,7 @@ class Publisher:
                 planned.append((i, stream, missing[i]._replace(headers=headers)))
         return planned + [(i, None, missing[i]) for i in sorted(unstored)]
 
-    async def _check_size(self, message: Message) -> None:
+    async def _check_size(self, message: Publication) -> None:
         """Raise BusError if the server would not take the message. The nodes may have another max_payload."""
         headers = "".join([f"{name}: {value}\r\n" for name, value in message.headers.items()])
         size = len(f"NATS/1.0\r\n{headers}\r\n") + len(message.body)
@@ -188,7 +188,9 @@ class Publisher:
             raise BusError(f"the stream {absent[0]} is unavailable")
         configs = [stream["config"] for stream in listed.get("streams") or ()]
         self.streams = {
-            c["name"]: _Stream.of(c, self._subjects, self._bus.server_version) for c in configs if not c.get("no_ack")
+            c["name"]: _TargetStream.of(c, self._subjects, self._bus.server_version)
+            for c in configs
+            if not c.get("no_ack")
         }
         self._listed_s = asyncio.get_running_loop().time()
 

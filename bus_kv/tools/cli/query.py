@@ -19,7 +19,7 @@ from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
-from bus_kv.tools.cli.formats import Format, write_csv, write_parquet, write_table
+from bus_kv.tools.cli.formats import OutputFormat, write_csv, write_parquet, write_table
 from bus_kv.tools.cli.output import bytes_text, time_text, version_text
 from bus_kv.tools.cli.watch import PATIENCE_S, next_changes
 
@@ -35,7 +35,7 @@ HISTORY_LIMIT_DEFAULT = 100
 async def sql(
     call: Call,
     query: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
-    format: Annotated[Format, typer.Option(help="output format")] = Format.TABLE,
+    format: Annotated[OutputFormat, typer.Option(help="output format")] = OutputFormat.TABLE,
     keyspace: Annotated[str | None, typer.Option(help="see only this keyspace")] = None,
 ) -> None:
     """Run a SELECT over the data, operations and transactions of the whole cluster.
@@ -62,21 +62,21 @@ async def sql(
     - `bus-kv sql "SELECT key, value FROM kv" --keyspace orders --format parquet > orders.parquet`
     - `bus-kv sql - --format csv < report.sql`
     """
-    if call.out.as_json and format not in (Format.TABLE, Format.JSON):
+    if call.out.as_json and format not in (OutputFormat.TABLE, OutputFormat.JSON):
         raise UsageError(f"--json and --format {format} cannot be combined")
-    if format is Format.PARQUET and sys.stdout.isatty():
+    if format is OutputFormat.PARQUET and sys.stdout.isatty():
         raise UsageError("Parquet is binary: redirect the output, as in > result.parquet")
-    call.out.as_json |= format is Format.JSON
+    call.out.as_json |= format is OutputFormat.JSON
     try:
         text = sys.stdin.buffer.read().decode() if query == "-" else query
     except UnicodeDecodeError:
         raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
-    if format is Format.PARQUET:
+    if format is OutputFormat.PARQUET:
         return write_parquet(await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace)))
     found = await call.with_client(lambda db: db.sql(text, keyspace=keyspace))
     if call.out.as_json:
         return call.out.document({"columns": found.columns, "rows": found.rows})
-    return write_csv(found) if format is Format.CSV else write_table(found)
+    return write_csv(found) if format is OutputFormat.CSV else write_table(found)
 
 
 async def history(

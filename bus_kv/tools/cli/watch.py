@@ -16,7 +16,7 @@ from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from bus_kv.tools.cli.data import Keyspace
 from bus_kv.tools.cli.output import show, version_text
-from bus_kv.tools.cli.publisher import Message, Publisher
+from bus_kv.tools.cli.publisher import Publication, Publisher
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
@@ -193,7 +193,7 @@ async def publish(
         raise Forbidden(f"{reason}: run it as the operator of `bus-kv permissions`") from None
 
 
-def _message(subjects: Subjects, keyspace: str, change: Change) -> Message:
+def _message(subjects: Subjects, keyspace: str, change: Change) -> Publication:
     epoch, seq = change.version
     headers: dict[str, Any] = {
         "Nats-Msg-Id": f"{epoch}.{seq}",
@@ -204,7 +204,7 @@ def _message(subjects: Subjects, keyspace: str, change: Change) -> Message:
         "Bkv-Expires-At": change.expires_at,
     }
     known = {name: str(value) for name, value in headers.items() if value is not None}
-    return Message(subjects.change(keyspace, change.key), change.value or b"", known)
+    return Publication(subjects.change(keyspace, change.key), change.value or b"", known)
 
 
 class _StoredCursor:

@@ -49,7 +49,7 @@ class BucketError(BusError):
     code, definite = "BUCKET", True
 
 
-class Change(NamedTuple):
+class BucketChange(NamedTuple):
     key: bytes
     value: bytes | None
     """None for a delete, a purge or the marker of an expiry."""
@@ -99,12 +99,12 @@ class Bucket:
             await self._bus.flush(0.5)
         await self._bus.close()
 
-    async def read(self) -> list[Change]:
+    async def read(self) -> list[BucketChange]:
         """Return the next changes, or none after half a second. After a retriable error, call it again."""
         self.is_caught_up = False
         if not self._consumer:
             await self._start_consumer()
-        changes: list[Change] = []
+        changes: list[BucketChange] = []
         try:
             while await self._pull(changes) and len(changes) < CHUNK_ROWS_MAX:
                 if sum([len(change.value or b"") for change in changes]) >= PULL_BYTES:
@@ -130,7 +130,7 @@ class Bucket:
             self._is_listing = self.is_caught_up = False
             await self._drop_consumer()
 
-    def ttl_ms(self, change: Change) -> int | None:
+    def ttl_ms(self, change: BucketChange) -> int | None:
         """Return the time that the entry has left now: None if it does not expire, 0 if it has expired."""
         if change.expires_ns is None:
             return None
@@ -139,7 +139,7 @@ class Bucket:
 
     # ---- entries ----
 
-    async def _pull(self, changes: list[Change]) -> bool:
+    async def _pull(self, changes: list[BucketChange]) -> bool:
         """Append the entries of one pull. Return whether it delivered as many as were asked for."""
         largest = self._bus.max_payload_bytes
         limits = {"max_bytes": PULL_BYTES + largest, "expires": PULL_WAIT_NS}
@@ -166,7 +166,7 @@ class Bucket:
             return False
         return True
 
-    def _change_in(self, message: Any) -> Change:
+    def _change_in(self, message: Any) -> BucketChange:
         tokens = message.reply.split(".")
         # $JS.ACK.[domain.account.]stream.consumer.attempt, and then these numbers
         sequence, delivered, time_ns, pending = map(int, tokens[5 if len(tokens) == 9 else 7 :][:4])
@@ -175,11 +175,11 @@ class Bucket:
         self._sequence, self._delivered, self.pending = sequence, delivered, pending
         key, headers = message.subject.split(".", 2)[2].encode(), message.headers or {}
         if headers.get("KV-Operation") in ("DEL", "PURGE") or "Nats-Marker-Reason" in headers:
-            return Change(key, None, None)
+            return BucketChange(key, None, None)
         ttl = headers.get("Nats-TTL", "") if self._config.get("allow_msg_ttl") else ""
         limits_ns = [] if ttl == "never" else [duration_ns(ttl), self._config.get("max_age", 0)]
         life_ns = min(filter(None, limits_ns), default=None)
-        return Change(key, message.data, None if life_ns is None else time_ns + life_ns)
+        return BucketChange(key, message.data, None if life_ns is None else time_ns + life_ns)
 
     # ---- the consumer ----
 

@@ -39,7 +39,7 @@ class DumpRow(NamedTuple):
     """Milliseconds since 1970."""
 
 
-class Settings(msgspec.Struct, omit_defaults=True):
+class DumpedKeyspace(msgspec.Struct, omit_defaults=True):
     """The settings of a keyspace."""
 
     policy: Literal["range", "hash"]
@@ -52,7 +52,7 @@ class Settings(msgspec.Struct, omit_defaults=True):
 class Contents(msgspec.Struct):
     """The second line of a dump."""
 
-    keyspaces: dict[str, Settings]
+    keyspaces: dict[str, DumpedKeyspace]
     rows_estimate: Annotated[int, msgspec.Meta(ge=0, le=2**53)] | None = None
     """For progress bars only."""
 

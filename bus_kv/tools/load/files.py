@@ -29,7 +29,7 @@ SCAN_START = b'{"items":'
 _BOM = b"\xef\xbb\xbf"
 
 
-class Format(StrEnum):
+class FileFormat(StrEnum):
     JSONL = "jsonl"
     CSV = "csv"
     PARQUET = "parquet"

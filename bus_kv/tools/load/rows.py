@@ -15,7 +15,7 @@ from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import to_json
 from bus_kv.subjects import is_id
-from bus_kv.tools.load.files import Csv, Format, Inexact, JsonLines, Position, RowsError
+from bus_kv.tools.load.files import Csv, FileFormat, Inexact, JsonLines, Position, RowsError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -27,14 +27,14 @@ CHUNK_ROWS_MAX = 2000
 CHUNK_BYTES_MAX = 1 << 20
 
 
-def open_rows(stream: BinaryIO, format: Format, wanted: Sequence[str] | None) -> RowFile:
+def open_rows(stream: BinaryIO, format: FileFormat, wanted: Sequence[str] | None) -> RowFile:
     """Return a reader, which may skip columns that are not in `wanted`. Raises RowsError for a wrong format."""
-    if format is Format.PARQUET:
+    if format is FileFormat.PARQUET:
         # Imported late: other commands should start fast.
         from bus_kv.tools.load.parquet import ParquetRows
 
         return ParquetRows(stream, wanted)
-    return Csv(stream) if format is Format.CSV else JsonLines(stream)
+    return Csv(stream) if format is FileFormat.CSV else JsonLines(stream)
 
 
 class Row(NamedTuple):
@@ -174,7 +174,7 @@ _encode = msgspec.json.Encoder(enc_hook=_refuse).encode
 
 
 @dataclass
-class Chunk:
+class RowChunk:
     """Rows of one keyspace that are written and acknowledged together."""
 
     end: Position
@@ -219,13 +219,13 @@ class Chunk:
         return groups
 
 
-def chunks(file: RowFile, shape: Shape, position: Position, *, skip_bad: bool) -> Iterator[Chunk]:
+def chunks(file: RowFile, shape: Shape, position: Position, *, skip_bad: bool) -> Iterator[RowChunk]:
     """Yield the rows after `position` in chunks.
 
     A bad row raises BadRow and discards its chunk. With `skip_bad`, only that row is skipped.
     """
     strict = file.columns is None and shape.is_plain
-    chunk = Chunk(position)
+    chunk = RowChunk(position)
     for record in file.records(position):
         try:
             row = shape.row(record, strict=strict)
@@ -239,11 +239,11 @@ def chunks(file: RowFile, shape: Shape, position: Position, *, skip_bad: bool) -
         else:
             if chunk.rows and row.keyspace != chunk.keyspace:
                 yield chunk
-                chunk = Chunk(chunk.end)
+                chunk = RowChunk(chunk.end)
             chunk.add(row)
         chunk.end = record.end
         if chunk.is_full:
             yield chunk
-            chunk = Chunk(record.end)
+            chunk = RowChunk(record.end)
     if chunk.rows or chunk.bad:
         yield chunk

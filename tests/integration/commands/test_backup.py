@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
-    from bus_kv.tools.backup.folder import Manifest, Row
+    from bus_kv.tools.backup.folder import BackupRow, Manifest
 
 in_module = pytest.mark.asyncio(loop_scope="module")
 
@@ -77,7 +77,7 @@ async def offline(*arguments: Any) -> Ran:
     return await run_module("bus_kv", *map(str, arguments), env=env)
 
 
-def rows_in(folder: Folder, manifest: Manifest, keyspace: str) -> dict[bytes, Row]:
+def rows_in(folder: Folder, manifest: Manifest, keyspace: str) -> dict[bytes, BackupRow]:
     chain = chains(folder, manifest)[keyspace]
     rows = [row for rows in state(folder, chain) for row in rows_of(rows)]
     assert len({row.key for row in rows}) == len(rows)

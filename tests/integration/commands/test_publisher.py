@@ -11,7 +11,7 @@ from nats.js.errors import APIError
 from bus_kv.local.nats_server import NatsCluster
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.tools.cli.publisher import Message, Publisher
+from bus_kv.tools.cli.publisher import Publication, Publisher
 from tests.support.cluster import Bus, flush, unique, until
 from tests.support.command import DEADLINE_S
 
@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 COUNT = 500
 
 
-def changes(subject: str, numbers: range, large: int = -1) -> list[Message]:
+def changes(subject: str, numbers: range, large: int = -1) -> list[Publication]:
     return [
-        Message(subject, b"%d" % n + b" " * (2000 * (n == large)), {"Nats-Msg-Id": f"{subject}{n}"}) for n in numbers
+        Publication(subject, b"%d" % n + b" " * (2000 * (n == large)), {"Nats-Msg-Id": f"{subject}{n}"})
+        for n in numbers
     ]
 
 

@@ -14,7 +14,7 @@ from bus_kv.errors import BusKVError, ValueTooLarge
 from bus_kv.knobs import Knobs
 from bus_kv.local.nats_server import NatsCluster, NatsServer, read_info
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.tools.cli.publisher import Message, Publisher
+from bus_kv.tools.cli.publisher import Publication, Publisher
 from tests.support.cluster import Bus, Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
@@ -174,7 +174,7 @@ async def test_a_publisher_waits_until_a_change_fits(nats_server: NatsServer):
         return any("max_payload" in warning for warning in warnings)
 
     async with Publisher(ConnectOptions((nats_server.url,)), "c.>", warnings.append) as publisher:
-        message = Message("c.k", b"v" * 2 * MB, {"Nats-Msg-Id": "1"})
+        message = Publication("c.k", b"v" * 2 * MB, {"Nats-Msg-Id": "1"})
         publishing = asyncio.create_task(publisher.publish([message]))
         await until(has_warned)
         await reload(nats_server, 8 * MB)

@@ -8,7 +8,7 @@ import pytest
 from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT, Durations
 from bus_kv.knobs import MILLISECOND_NS
 from observability.console.load import History
-from observability.console.monitor import Monitor, Probed
+from observability.console.monitor import ClusterMonitor, Probed
 
 NOW_S = 1_800_000_002
 LAST_S = 1_800_000_000 - SAMPLE_S
@@ -100,7 +100,7 @@ def test_an_idle_cluster_and_one_that_only_refuses_have_a_view() -> None:
 
 @pytest.mark.parametrize("ahead_s", [0, 3, -3, 60, -7 * 86_400])
 def test_the_samples_of_a_node_with_a_wrong_clock_are_shown_at_the_true_time(ahead_s: int) -> None:
-    monitor = Monitor(cast("Any", None), cast("Any", None), "bkv")
+    monitor = ClusterMonitor(cast("Any", None), cast("Any", None), "bkv")
     time_s = LAST_S + int(ahead_s / SAMPLE_S) * SAMPLE_S
     reply: Any = {
         "node": "n1",

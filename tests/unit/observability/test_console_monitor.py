@@ -16,7 +16,7 @@ from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.status import Health
 from observability.console import monitor as module
-from observability.console.monitor import Monitor
+from observability.console.monitor import ClusterMonitor
 from observability.console.views import cluster_view
 from tests.support.command import DEADLINE_S
 from tests.support.status import health_of, map_of, node_of, stats_of
@@ -33,7 +33,7 @@ class Cluster:
     def __init__(self) -> None:
         self.failing: set[str] = set()
         self.cpu_s, self.time_ms = 0.0, round(time.time() * 1000)
-        self.monitor = Monitor(cast("Any", self), cast("Any", SimpleNamespace(is_connected=1)), "")
+        self.monitor = ClusterMonitor(cast("Any", self), cast("Any", SimpleNamespace(is_connected=1)), "")
         self.monitor.coordinator_due_s = math.inf
 
     async def call(self, verb: str, _fields: Any = None, node: str = "") -> dict[str, Any]:

@@ -12,7 +12,7 @@ import pytest
 
 from bus_kv.core.disk import SaveRecords, ShardBounds
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges, position_of, prefix_of
-from bus_kv.tools.load.files import Format, Position
+from bus_kv.tools.load.files import FileFormat, Position
 from bus_kv.tools.load.rows import Shape, chunks, open_rows
 from nodes.storage.state import file as state_file
 from nodes.storage.state.file import StateFile
@@ -142,6 +142,6 @@ def test_each_keyspace_is_saved_as_rows_that_can_be_loaded(state: State) -> None
 
 def saved_in(path: str) -> dict[bytes, bytes]:
     with open(path, "rb") as stream:
-        rows = open_rows(stream, Format.PARQUET, None)
+        rows = open_rows(stream, FileFormat.PARQUET, None)
         (chunk,) = chunks(rows, Shape(value_bytes_max=9), Position(0, 0), skip_bad=False)
     return dict(sorted(chunk.by_ttl()[None]))

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from hypothesis import strategies as st
 
-from bus_kv.tools.load.dump import Contents, DumpReader, DumpRow, DumpWriter, Settings, whole_file
+from bus_kv.tools.load.dump import Contents, DumpedKeyspace, DumpReader, DumpRow, DumpWriter, whole_file
 from bus_kv.tools.load.files import Position, RowsError
-from bus_kv.tools.load.rows import Chunk, Shape, chunks
+from bus_kv.tools.load.rows import RowChunk, Shape, chunks
 from tests.support.slow import for_all
 
-CONTENTS = Contents({"a": Settings("range", 3, "quorum"), "b": Settings("hash", 1, "one", 4)})
+CONTENTS = Contents({"a": DumpedKeyspace("range", 3, "quorum"), "b": DumpedKeyspace("hash", 1, "one", 4)})
 ROWS = [DumpRow("ab"[i // 3], b"%d" % i, b"\xff\n", (1, i), None) for i in range(6)]
 START = Position()
 
@@ -35,7 +35,7 @@ def dump_of(rows: Sequence[DumpRow]) -> bytes:
         return file.read()
 
 
-def read(stream: io.BytesIO, position: Position = START, skip_bad: bool = False) -> list[Chunk]:
+def read(stream: io.BytesIO, position: Position = START, skip_bad: bool = False) -> list[RowChunk]:
     shape = Shape(value_bytes_max=1000)
     return [*chunks(DumpReader(stream), shape, position, skip_bad=skip_bad)]
 

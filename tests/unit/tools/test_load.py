@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from bus_kv.tools.load.dump import DumpReader
-from bus_kv.tools.load.files import Done, Format, Position, ProgressFile, RowsError, identity
-from bus_kv.tools.load.rows import BadRow, Chunk, Shape, chunks, open_rows
+from bus_kv.tools.load.files import Done, FileFormat, Position, ProgressFile, RowsError, identity
+from bus_kv.tools.load.rows import BadRow, RowChunk, Shape, chunks, open_rows
 
 PLAIN = Shape(value_bytes_max=1000)
 WHOLE = Shape(key_column="id", json_value=True, value_bytes_max=1000)
@@ -29,14 +29,14 @@ def parquet(columns: dict[str, Any], **options: Any) -> bytes:
 
 
 def read(
-    content: bytes, format: Format, shape: Shape = PLAIN, position: Position = START, *, skip_bad: bool = False
-) -> list[Chunk]:
+    content: bytes, format: FileFormat, shape: Shape = PLAIN, position: Position = START, *, skip_bad: bool = False
+) -> list[RowChunk]:
     wanted = None if shape.json_value else shape.wanted()
     file = open_rows(io.BytesIO(content), format, wanted)
     return [*chunks(file, shape, position, skip_bad=skip_bad)]
 
 
-def rows(content: bytes, format: Format, shape: Shape = PLAIN) -> dict[bytes, Any]:
+def rows(content: bytes, format: FileFormat, shape: Shape = PLAIN) -> dict[bytes, Any]:
     return {key: row for chunk in read(content, format, shape) for key, row in chunk.rows.items()}
 
 
@@ -49,30 +49,30 @@ def test_json_lines():
         b'{"key":"c","value":"","ttl_ms":5}'
     )
     expected = {b"a": (b"1", None), b"\xff": (b"\x00\xff", None), b"c": (b"", 5)}
-    assert rows(text, Format.JSONL) == expected
+    assert rows(text, FileFormat.JSONL) == expected
 
 
 def test_csv():
     text = b'key,ttl_ms,value\r\na,,"x, ""y""\n z"\r\n\r\nb,7,\n'
-    assert rows(text, Format.CSV) == {b"a": (b'x, "y"\n z', None), b"b": (b"", 7)}
+    assert rows(text, FileFormat.CSV) == {b"a": (b'x, "y"\n z', None), b"b": (b"", 7)}
 
 
 def test_parquet():
     columns = {"key": [1, 2], "value": [b"\xff", b"x"], "ttl_ms": [None, 9], "more": [1.5, 2.5]}
-    assert rows(parquet(columns), Format.PARQUET) == {b"1": (b"\xff", None), b"2": (b"x", 9)}
+    assert rows(parquet(columns), FileFormat.PARQUET) == {b"1": (b"\xff", None), b"2": (b"x", 9)}
 
 
 def test_chosen_columns():
     shape = Shape("id", "name", value_bytes_max=100)
     expected = {b"7": ("Zoë".encode(), None)}
-    assert rows("id,name,age\n7,Zoë,40\n".encode(), Format.CSV, shape) == expected
+    assert rows("id,name,age\n7,Zoë,40\n".encode(), FileFormat.CSV, shape) == expected
     text = '{"id":7,"name":"Zoë","age":40}\n'.encode()
-    assert rows(text, Format.JSONL, shape) == expected
+    assert rows(text, FileFormat.JSONL, shape) == expected
 
 
 def test_a_whole_row_as_json():
     line = b'{"id":"a","tags":["x",{"y":null}],"n":1.5}\n'
-    (value,) = (value for value, _ in rows(line, Format.JSONL, WHOLE).values())
+    (value,) = (value for value, _ in rows(line, FileFormat.JSONL, WHOLE).values())
     assert json.loads(value) == json.loads(line)
     columns = {
         "id": ["a"],
@@ -81,7 +81,7 @@ def test_a_whole_row_as_json():
         "raw": [b"\xff"],
         "list": [[b"\xff"]],
     }
-    (value,) = (value for value, _ in rows(parquet(columns), Format.PARQUET, WHOLE).values())
+    (value,) = (value for value, _ in rows(parquet(columns), FileFormat.PARQUET, WHOLE).values())
     assert json.loads(value) == {
         "id": "a",
         "day": "2024-02-29",
@@ -93,17 +93,17 @@ def test_a_whole_row_as_json():
 
 def test_a_json_line_is_stored_as_it_is():
     line = b'{"id":"a", "n":[12345678901234567.89,1.10,1e400,1e-400,-0,1E2],"s":"\\u00e9"}'
-    assert rows(line + b"\r\n", Format.JSONL, WHOLE) == {b"a": (line, None)}
+    assert rows(line + b"\r\n", FileFormat.JSONL, WHOLE) == {b"a": (line, None)}
 
 
 def test_an_empty_csv_field_does_not_hide_its_base64_column():
     text = b"key,value,value_b64\na,,/w==\nb,x,\nc,,\n"
-    assert rows(text, Format.CSV) == {b"a": (b"\xff", None), b"b": (b"x", None), b"c": (b"", None)}
+    assert rows(text, FileFormat.CSV) == {b"a": (b"\xff", None), b"b": (b"x", None), b"c": (b"", None)}
 
 
 def test_the_last_row_of_a_key_wins():
     text = b"key,value,ttl_ms\na,1,5\nb,2,\na,3,\n"
-    (chunk,) = read(text, Format.CSV)
+    (chunk,) = read(text, FileFormat.CSV)
     assert chunk.count == 3
     assert chunk.by_ttl() == {None: [(b"a", b"3"), (b"b", b"2")]}
 
@@ -140,9 +140,9 @@ BAD_LINES = [
 def test_a_bad_line_is_reported_or_skipped(line: bytes, message: str):
     text = b'{"key":"good","value":"1"}\n\n' + line + b'\n{"key":"later","value":"2"}\n'
     with pytest.raises(BadRow, match=message) as caught:
-        read(text, Format.JSONL)
+        read(text, FileFormat.JSONL)
     assert str(caught.value).startswith("line 3: ")
-    (chunk,) = read(text, Format.JSONL, skip_bad=True)
+    (chunk,) = read(text, FileFormat.JSONL, skip_bad=True)
     assert [*chunk.rows] == [b"good", b"later"]
     assert len(chunk.bad) == 1
     assert chunk.end == Position(len(text), 4)
@@ -161,15 +161,15 @@ def test_a_bad_line_is_reported_or_skipped(line: bytes, message: str):
 def test_a_bad_csv_row_is_reported_with_its_first_line(line: bytes, message: str):
     text = b'key,value\na,"two\nlines"\n' + line + b"\nd,4\n"
     with pytest.raises(BadRow, match=message) as caught:
-        read(text, Format.CSV)
+        read(text, FileFormat.CSV)
     assert str(caught.value).startswith("line 4: ")
-    (chunk,) = read(text, Format.CSV, skip_bad=True)
+    (chunk,) = read(text, FileFormat.CSV, skip_bad=True)
     assert [*chunk.rows] == [b"a", b"d"]
 
 
 def test_a_bad_csv_row_of_several_lines_is_skipped_as_a_whole():
     text = b'key,value\nn,"\xe9\nadmin,false\n"\nd,5" disk\n'
-    (chunk,) = read(text, Format.CSV, skip_bad=True)
+    (chunk,) = read(text, FileFormat.CSV, skip_bad=True)
     assert chunk.rows == {b"d": (b'5" disk', None)}
     assert [problem.partition(": ")[0] for problem in chunk.bad] == ["lines 2 to 4"]
 
@@ -190,35 +190,35 @@ def test_a_bad_csv_row_of_several_lines_is_skipped_as_a_whole():
 )
 def test_csv_is_not_read_past_a_row_whose_end_is_unknown(text: bytes):
     with pytest.raises(RowsError, match=r"^line 2: .*end of this row is unknown") as caught:
-        read(b"key,value\n" + text, Format.CSV, skip_bad=True)
+        read(b"key,value\n" + text, FileFormat.CSV, skip_bad=True)
     assert not isinstance(caught.value, BadRow)
 
 
 @pytest.mark.parametrize("start", [b"[", b'{"key":"n","value":', b'{"key":"n","value":[1,', b'{"key":"n","value":['])
 def test_an_object_inside_json_of_several_lines_is_not_a_row(start: bytes):
     text = start + b'\n{"key":"admin","value":"false"}\n]}\n'
-    for file in open_rows(io.BytesIO(text), Format.JSONL, None), DumpReader(io.BytesIO(text)):
+    for file in open_rows(io.BytesIO(text), FileFormat.JSONL, None), DumpReader(io.BytesIO(text)):
         with pytest.raises(RowsError, match=r"^line 1: .*one object per line"):
             [*chunks(file, PLAIN, START, skip_bad=True)]
 
 
 def test_a_quote_in_the_header_does_not_swallow_the_rows():
     with pytest.raises(RowsError, match="lines 1 to 3"):
-        read(b'key,value,"size\na,1,5\nb,2,5"\n', Format.CSV)
+        read(b'key,value,"size\na,1,5\nb,2,5"\n', FileFormat.CSV)
 
 
 def test_a_bad_parquet_row_is_reported_with_its_number():
     content = parquet({"key": ["a", None], "value": ["1", "2"]})
     with pytest.raises(BadRow, match=r"^row 2: key is missing"):
-        read(content, Format.PARQUET)
+        read(content, FileFormat.PARQUET)
 
 
-@pytest.mark.parametrize("format", [*Format])
-def test_a_value_that_json_cannot_represent_is_a_bad_row(format: Format):
+@pytest.mark.parametrize("format", [*FileFormat])
+def test_a_value_that_json_cannot_represent_is_a_bad_row(format: FileFormat):
     content = {
-        Format.JSONL: b'{"id":"a","n":NaN}',
-        Format.CSV: b"id,n\na,\xff\n",
-        Format.PARQUET: parquet({"id": ["a"], "n": [float("nan")]}),
+        FileFormat.JSONL: b'{"id":"a","n":NaN}',
+        FileFormat.CSV: b"id,n\na,\xff\n",
+        FileFormat.PARQUET: parquet({"id": ["a"], "n": [float("nan")]}),
     }
     with pytest.raises(BadRow):
         read(content[format], format, WHOLE)
@@ -226,7 +226,7 @@ def test_a_value_that_json_cannot_represent_is_a_bad_row(format: Format):
 
 def test_a_bad_row_discards_its_chunk(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("bus_kv.tools.load.rows.CHUNK_ROWS_MAX", 2)
-    file = open_rows(io.BytesIO(b"key,value\na,1\nb,2\nc,3\nbad\n"), Format.CSV, None)
+    file = open_rows(io.BytesIO(b"key,value\na,1\nb,2\nc,3\nbad\n"), FileFormat.CSV, None)
     loaded = chunks(file, PLAIN, START, skip_bad=False)
     assert [*next(loaded).rows] == [b"a", b"b"]
     with pytest.raises(BadRow, match="line 5"):
@@ -239,14 +239,14 @@ def test_a_bad_row_discards_its_chunk(monkeypatch: pytest.MonkeyPatch):
 @pytest.mark.parametrize(
     ("content", "format", "message"),
     [
-        (b"", Format.CSV, "column names"),
-        (b"key,key\n", Format.CSV, "unique"),
-        (b"\xff\n", Format.CSV, "line 1 cannot be read"),
-        (b"key,value\n", Format.PARQUET, "not a Parquet file"),
-        (parquet({"key": ["a"]})[:-20], Format.PARQUET, "not a Parquet file"),
+        (b"", FileFormat.CSV, "column names"),
+        (b"key,key\n", FileFormat.CSV, "unique"),
+        (b"\xff\n", FileFormat.CSV, "line 1 cannot be read"),
+        (b"key,value\n", FileFormat.PARQUET, "not a Parquet file"),
+        (parquet({"key": ["a"]})[:-20], FileFormat.PARQUET, "not a Parquet file"),
     ],
 )
-def test_a_wrong_format_is_reported(content: bytes, format: Format, message: str):
+def test_a_wrong_format_is_reported(content: bytes, format: FileFormat, message: str):
     with pytest.raises(RowsError, match=message):
         open_rows(io.BytesIO(content), format, None)
 
@@ -261,10 +261,10 @@ def test_a_missing_column_error_lists_the_columns():
 def test_line_length_is_limited(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("bus_kv.tools.load.files.LINE_BYTES_MAX", 100)
     with pytest.raises(RowsError, match="line 2 is longer than 100 bytes"):
-        read(b'{"key":"a","value":"1"}\n' + b"x" * 200, Format.JSONL)
+        read(b'{"key":"a","value":"1"}\n' + b"x" * 200, FileFormat.JSONL)
     missing_quote = b'key,value\na,"' + b"x\n" * 200
     with pytest.raises(RowsError, match=r"line 2: .*field larger than field limit"):
-        read(missing_quote, Format.CSV)
+        read(missing_quote, FileFormat.CSV)
 
 
 # ---- resuming ----
@@ -277,15 +277,15 @@ COLUMNS = {"key": [*range(10)], "value": ["x"] * 10}
 @pytest.mark.parametrize(
     ("content", "format"),
     [
-        (LINES, Format.JSONL),
-        (TABLE, Format.CSV),
-        (parquet(COLUMNS), Format.PARQUET),
-        (parquet(COLUMNS, row_group_size=3), Format.PARQUET),
+        (LINES, FileFormat.JSONL),
+        (TABLE, FileFormat.CSV),
+        (parquet(COLUMNS), FileFormat.PARQUET),
+        (parquet(COLUMNS, row_group_size=3), FileFormat.PARQUET),
     ],
 )
 @pytest.mark.parametrize("rows_per_chunk", [1, 3, 10])
 def test_resuming_yields_exactly_the_remaining_rows(
-    content: bytes, format: Format, rows_per_chunk: int, monkeypatch: pytest.MonkeyPatch
+    content: bytes, format: FileFormat, rows_per_chunk: int, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("bus_kv.tools.load.rows.CHUNK_ROWS_MAX", rows_per_chunk)
     loaded = read(content, format)

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from bus_kv.tools.load.files import Format, Position, RowsError
+from bus_kv.tools.load.files import FileFormat, Position, RowsError
 from bus_kv.tools.load.rows import Shape, chunks, open_rows
 
 WRITTEN = Path(__file__).parent / "parquet"
@@ -23,7 +23,7 @@ def load(path: Path, after: int = 0) -> tuple[dict[str, Any], list[str]]:
     """Load whole rows by the column `id`. Return them without it, and the messages of the bad rows."""
     shape = Shape("id", json_value=True, value_bytes_max=1 << 20)
     with path.open("rb") as stream:
-        file = open_rows(stream, Format.PARQUET, None)
+        file = open_rows(stream, FileFormat.PARQUET, None)
         loaded = [*chunks(file, shape, Position(0, after), skip_bad=True)]
     rows = {
         key.decode(): json.loads(value, parse_float=Decimal)

@@ -12,7 +12,7 @@ import pytest
 from bus_kv.errors import Forbidden, OutcomeUnknown, Overloaded
 from bus_kv.tools.bench.measure import Timing
 from bus_kv.tools.bench.workloads import MANY, MANY_CALLERS_MAX
-from bus_kv.tools.bench.ycsb import MIXES, WRITE_ATTEMPTS_MAX, Table, Zipfian, measure_ycsb, record, zeta
+from bus_kv.tools.bench.ycsb import MIXES, WRITE_ATTEMPTS_MAX, YcsbTable, Zipfian, measure_ycsb, record, zeta
 
 RECORDS, OPERATIONS = 1000, 5000
 YCSB_ZETA = 26.46902820178302
@@ -64,13 +64,13 @@ def ignore(*_: object) -> None:
     pass
 
 
-async def loaded(store: Any, records: int = RECORDS) -> Table:
-    table = Table(store, records)
+async def loaded(store: Any, records: int = RECORDS) -> YcsbTable:
+    table = YcsbTable(store, records)
     await table.load(256, ignore)
     return table
 
 
-async def after(workload: str, callers: int = 1) -> tuple[Store, Table]:
+async def after(workload: str, callers: int = 1) -> tuple[Store, YcsbTable]:
     store = Store()
     table = await loaded(store)
 
@@ -186,5 +186,5 @@ async def test_inserted_records_are_deleted_too():
 async def test_a_load_that_fails_leaves_nothing_in_a_shared_cluster():
     store: Any = Store(None, Forbidden("no"))
     with pytest.raises(Forbidden):
-        await measure_ycsb(Table(store, 5_000_000), 1, Timing(0.0, 0.0), None, ignore)
+        await measure_ycsb(YcsbTable(store, 5_000_000), 1, Timing(0.0, 0.0), None, ignore)
     assert store.keys == set()
