@@ -3,30 +3,29 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import SendRequest, Warn
+from bus_kv.core.machine import Warn
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
-from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.messages import REPLIES, decode
 from coordinator.view import Clocks, ClusterView
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Effect, Responded
+    from bus_kv.core.machine import Effect
+    from bus_kv.errors import BusKVError
     from bus_kv.knobs import Knobs
+    from bus_kv.protocol.messages.base import NodeRequest, R, Reply
     from bus_kv.protocol.shard_map import ShardMap
     from bus_kv.subjects import Subjects
 
-REQUESTS_MAX = 10_000
-"""Upper bound of the requests that await a reply. Some never get one, so the oldest are dropped."""
+FORGET_AFTER_NS = 600 * SECOND_NS
+"""How long a request waits for its reply. A new primary replies to `Open` only when it has caught up."""
 QUERY_TIMEOUT_NS = 3 * SECOND_NS
 
 
@@ -52,22 +51,23 @@ class Context:
         """The last map that the store confirmed (I6). None on a standby and before the first read."""
         self.map_is_stale = False
         """Whether the map must be read again before it is changed."""
-        self.view = ClusterView(
-            ask=self._ask_with_timeout,
-            request=partial(self._ask_with_timeout, with_refusal=True),
-            clocks=Clocks(knobs.clock_skew_max_ms),
-            loads=Loads(knobs.load_window_s),
-            knobs=knobs,
-        )
+        self.view = ClusterView(clocks=Clocks(knobs.clock_skew_max_ms), loads=Loads(knobs.load_window_s), knobs=knobs)
         self.effects: list[Effect] = []
         self.timers: Timers[Callable[[], None]] = Timers()
         self.dropped = Dropped()
-        self.correlations = count(1)
-        self._requests: dict[int, Callable[[bytes | None], None]] = {}
-        self._on_unreachable = on_unreachable
+        self.next_correlation = count(1).__next__
+        self.calls = NodeCalls(self, config.subjects, FORGET_AFTER_NS)
+        self.on_unreachable = on_unreachable
+        """Clients do not contact a primary that is still opening, so they would not report it."""
 
-    def emit(self, *effects: Effect) -> None:
+    def add_effect(self, *effects: Effect) -> None:
         self.effects += effects
+
+    emit = add_effect
+
+    def drop(self, kind: str, error: BusKVError) -> None:
+        """Count an invalid message."""
+        self.effects += self.dropped.note(kind, error)
 
     def note_store(self, key: str, failure: str | None) -> None:
         """Record why the store refuses a key, or None if it works. Log each new reason."""
@@ -77,45 +77,6 @@ class Context:
         if failure not in (None, before):
             self.emit(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
 
-    def request(self, node: str, body: bytes, on_body: Callable[[bytes | None], None]) -> int:
-        """Send a request to a node. `on_body` gets None for "no responders" and may raise MalformedRequest."""
-        correlation = next(self.correlations)
-        self._requests[correlation] = on_body
-        self.emit(SendRequest(correlation, self.config.subjects.node_inbox(node), body))
-        if len(self._requests) > REQUESTS_MAX:
-            del self._requests[next(iter(self._requests))]
-        return correlation
-
-    def on_responded(self, reply: Responded) -> None:
-        try:
-            if on_body := self._requests.pop(reply.correlation, None):
-                on_body(reply.body)
-        except MalformedRequest as error:
-            self.emit(*self.dropped.note("answer", error))
-
-    def ask(self, node: str, query: dict[str, Any], on_reply: Callable[[dict[str, Any]], None]) -> int:
-        """Send a query to a node. `on_reply` gets only a valid reply; the caller retries if none arrives."""
-
-        def on_body(body: bytes | None) -> None:
-            if body is None:
-                # Clients do not contact a primary that is still opening, so they would not report it.
-                self._on_unreachable(node)
-            else:
-                on_reply(decode(body, REPLIES))
-
-        return self.request(node, encode_cbor(query), on_body)
-
-    def _ask_with_timeout(
-        self,
-        node: str,
-        query: dict[str, Any],
-        on_done: Callable[[dict[str, Any] | None], None],
-        with_refusal: bool = False,
-    ) -> None:
-        def on_reply(reply: dict[str, Any]) -> None:
-            if self.timers.stop(timer):
-                on_done(reply if with_refusal or reply["type"] == query["type"] else None)
-
-        timer = f"timeout {self.ask(node, query, on_reply)}"
-        timeout_ns = 0 if node in self.view.down else QUERY_TIMEOUT_NS
-        self.timers.start(timer, self.now_ns + timeout_ns, partial(on_done, None))
+    def query(self, node: str, request: NodeRequest[R], on_done: Reply[R]) -> None:
+        """Send a request once. `on_done` gets the reply, or NO_ANSWER: after a timeout, or soon if the node is down."""
+        self.calls.call(node, request, on_done, 0 if node in self.view.down else QUERY_TIMEOUT_NS)

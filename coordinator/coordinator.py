@@ -21,7 +21,9 @@ from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
 from bus_kv.protocol.events import decode_operation
 from bus_kv.protocol.format import UnusableFormat
-from bus_kv.protocol.messages import decode_coordinator_beat, decode_heartbeat, decode_suspicion, failure_headers
+from bus_kv.protocol.messages.events import decode_suspicion
+from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.replies import failure_headers
 from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, delta, settings_of, stored_map, to_document
 from coordinator.admin.operations import Operations, Reporter
 from coordinator.admin.recovery import collect_maps, finish_restore, map_to_restore, restored_map, with_log_ranges
@@ -45,7 +47,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Event
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages import Heartbeat
+    from bus_kv.protocol.messages.heartbeat import Heartbeat
     from coordinator.context import CoordinatorConfig
     from coordinator.view import ClusterView
 
@@ -71,10 +73,10 @@ class CoordinatorMachine:
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
         self._takeovers = Takeovers(context)
         self._range_orders = RangeOrders(context)
-        self._hand_overs = HandOverDriver(view, context.ask, lambda: context.now_ns, context.retry_ns)
-        self._balancer = AutoBalancer(view, knobs, config.max_payload_bytes)
+        self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
+        self._balancer = AutoBalancer(view, context.query, knobs, config.max_payload_bytes)
         self._coordinators = Coordinators(context)
-        self._admin = Admin(view, self.operations, knobs, config.max_payload_bytes)
+        self._admin = Admin(view, context.query, self.operations, knobs, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
         self._is_dirty = True
         """Whether an event of this turn may call for a new map."""
@@ -138,10 +140,10 @@ class CoordinatorMachine:
                 try:
                     self._on_message(event)
                 except MalformedRequest as error:
-                    self._context.emit(*self.dropped.note(event.channel, error))
+                    self._context.drop(event.channel, error)
             case Responded():
                 self._is_dirty = True
-                self._context.on_responded(event)
+                self._context.calls.on_responded(event)
             case Stored() if event.correlation == self.lease.pending:
                 was_active = self.lease.active
                 self.lease.on_stored(event)
@@ -180,11 +182,13 @@ class CoordinatorMachine:
         self._is_dirty |= self._takeovers.is_busy or self.has_admin_requests
         for on_due in self._context.timers.pop_due(now_ns):
             on_due()
+        self._context.calls.on_deadline(now_ns)
         self._is_dirty |= self._detector.on_deadline(now_ns)
 
     def next_deadline_ns(self) -> int:
         return min(
             self._context.timers.next_ns,
+            self._context.calls.timers.next_ns,
             self.lease.deadline_ns,
             self._admin.next_ns(),
             self._detector.next_deadline_ns(),
@@ -236,10 +240,10 @@ class CoordinatorMachine:
         if wanted is not self.map:
             self._wanted = wanted
             self._wanted_document = document = to_document(wanted)
-            self._send(StoreCas(next(context.correlations), MAP_KEY, self._revision, document))
+            self._send(StoreCas(context.next_correlation(), MAP_KEY, self._revision, document))
 
     def _read_map(self) -> None:
-        self._send(StoreGet(next(self._context.correlations), MAP_KEY))
+        self._send(StoreGet(self._context.next_correlation(), MAP_KEY))
 
     def _send(self, request: StoreGet | StoreCas) -> None:
         context, timeout_ns = self._context, self.knobs.store_timeout_ms * MILLISECOND_NS

@@ -72,11 +72,11 @@ class Lease:
         if self.active:
             self.active = False
             context, free = self._context, {**self._record, "holder": ""}
-            context.emit(StoreCas(next(context.correlations), KEY, self._last.revision, free))
+            context.emit(StoreCas(context.next_correlation(), KEY, self._last.revision, free))
 
     def _send(self, *, is_write: bool) -> None:
         context = self._context
-        self.pending = next(context.correlations)
+        self.pending = context.next_correlation()
         self.deadline_ns = context.now_ns + self._lease_ns // 3
         if is_write:
             self._record = {**self._record, "count": self._record["count"] + 1}

@@ -16,7 +16,7 @@ from bus_kv.protocol.shard_map import GroupState, ShardMap, are_different_cluste
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, ReplicaReport, Run
+    from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
     from bus_kv.protocol.ranges import HandOver, Ranges
     from bus_kv.protocol.settings import Settings
     from bus_kv.protocol.shard_map import Group, Member, Shard
@@ -347,8 +347,6 @@ class ClusterView(Observations):
     attempts: Attempts = field(default_factory=Attempts)
     work: Work = field(default_factory=Work)
     memory: MapMemory = field(default_factory=MapMemory)
-    ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
-    request: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
 
     def is_behind(self, map: ShardMap) -> bool:
         """Return whether a node has seen a newer map, or a replica knows more than this map (R10)."""
@@ -360,11 +358,3 @@ class ClusterView(Observations):
         """Whether nodes of different clusters were heard while no stored map said which one is right."""
         ids, newest = {beat.cluster for beat in self.beats.values()}, self.memory.newest
         return len({*ids, newest.cluster if newest else ""} - {""}) > 1
-
-    def ask_for_middle(
-        self, shard: Shard, by_load: bool, map: ShardMap, on_reply: Callable[[dict[str, Any] | None], None]
-    ) -> None:
-        """Ask the primary for the key that halves a shard's keys or its load."""
-        start, end = map.tokens_of(shard)
-        query = {"type": "middle", "group": shard.group, "start": start, "end": end}
-        self.ask(map.groups[shard.group].primary, {**query, "by_load": by_load}, on_reply)

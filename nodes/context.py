@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from bus_kv.core.counters import Dropped, Durations, Endpoint
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Publish, SendRequest, Warn
+from bus_kv.core.machine import Publish, Warn
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
-from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, Heartbeat, Run
+from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX, Refused
 from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
 from nodes.memory import Budget
 from nodes.payload import PayloadLimits
@@ -34,7 +35,11 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import DiskQuery, Failed, Mark, Result
     from bus_kv.core.machine import Effect, Received
+    from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
     from bus_kv.subjects import Subjects
+
+FORGET_AFTER_NS = 10 * SECOND_NS
+"""How long a request to another node waits for its reply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +143,7 @@ class Context:
         self._disk_queries: dict[int, Callable[[Any], None]] = {}
         """Disk queries in progress, by ticket."""
         self._correlation = 0
+        self.calls = NodeCalls(self, config.subjects, FORGET_AFTER_NS)
 
     # ---- the disk ----
 
@@ -206,11 +212,8 @@ class Context:
         self._correlation += 1
         return self._correlation
 
-    def request_node(self, node: str, body: bytes) -> int:
-        correlation = self.next_correlation()
-        subject = self.config.subjects.node_inbox(node)
-        self._effects.append(SendRequest(correlation, subject, body))
-        return correlation
+    def on_unreachable(self, node: str) -> None:
+        self.calls.give_up(node, Refused("it is not running"))
 
     def reply(self, message: Received, body: bytes, headers: dict[str, str] | None = None) -> None:
         if message.reply:

@@ -6,38 +6,45 @@ A malformed message is counted and then treated as lost.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, assert_never
 
 from bus_kv.core.disk import LogRead
 from bus_kv.core.machine import Publish
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.messages import (
-    HEARTBEAT_REQUEST,
-    NODE_REQUESTS,
-    NOTICES,
-    PROBE,
-    REPLIES,
+from bus_kv.protocol.messages.base import FetchPiece, FromReplica, Message, Refused, decode, to_wire
+from bus_kv.protocol.messages.cut import Drain, Resume, Stop
+from bus_kv.protocol.messages.failover import Activate, Copies, Copy, ListCopies, Open, Remember, Remembered, Seal
+from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE
+from bus_kv.protocol.messages.inbox import TO_NODE, Hello, Present, ToNode
+from bus_kv.protocol.messages.replication import (
     Ack,
     AppendEntries,
+    Fetch,
+    Fetched,
     Here,
+    Noted,
+    Notices,
     ReadIndex,
+    RolledBack,
     Superseded,
-    check,
-    checked_ranges,
 )
+from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, CountKeys, FindMiddle, KeyCount, Middle
+from bus_kv.protocol.messages.snapshot import FetchChunk
+from bus_kv.protocol.messages.sql import SqlBegin, SqlEnd, SqlFetch, SqlFetchPage
+from bus_kv.protocol.messages.watch import AwaitChange, ReadChanges
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.shard_map import group_to_document, to_document
 from nodes.replication.follower import reply_to_fetch
-from nodes.replication.local_log import NOT_PRIMARY, refusal
+from nodes.replication.local_log import NOT_PRIMARY
 from nodes.status.heartbeats import heartbeat_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.machine import Received
-    from bus_kv.protocol.messages import Shapes
+    from bus_kv.protocol.messages.base import Reply
     from nodes.context import Context
     from nodes.groups.changes import Feeds
     from nodes.groups.cut import Pauses
@@ -47,7 +54,6 @@ if TYPE_CHECKING:
     from nodes.groups.transport import Transport
     from nodes.kv.index import Index
     from nodes.replica import Replica
-    from nodes.replication.local_log import Reply
     from nodes.sql.query import SqlGateway
 
 
@@ -63,46 +69,81 @@ class Control:
         feeds: Feeds,
         pauses: Pauses,
     ) -> None:
-        self._node, self._transport = node, transport
-        self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
-            "seal": takeover.on_seal,
-            "open": takeover.on_open,
-            "active": takeover.on_active,
-            "ranges": hand_overs.on_order,
-            "part": hand_overs.on_part_request,
-            "snapshot": snapshots.on_request,
-            "changes": feeds.on_read,
-            "wait": feeds.on_wait,
-            "drain": pauses.on_drain,
-            "stop": pauses.on_stop,
-            "resume": pauses.on_resume,
-            "piece": transport.on_piece_wanted,
-            "notices": self._on_notices,
-            "fetch": self._on_fetch,
-            "rolled_back": self._on_rolled_back,
-            "hello": self._on_hello,
-            "count": self._on_count,
-            "middle": self._on_middle,
-            "remembered": self._on_remembered,
-            "copies": self._on_copies,
-            "sql_begin": sql.source.on_begin,
-            "sql_fetch": sql.source.on_fetch,
-            "sql_end": sql.source.on_end,
-            "sql_page": sql.results.on_page,
-        }
+        self._node, self._transport, self._takeover, self._snapshots = node, transport, takeover, snapshots
+        self._hand_overs, self._sql, self._feeds, self._pauses = hand_overs, sql, feeds, pauses
 
     def on_message(self, message: Received) -> None:
-        """Dispatch a message from this node's inbox."""
+        """Handle a message from this node's inbox."""
         if message.body in (HEARTBEAT_REQUEST, PROBE):
             if heartbeat := self.express(message):
                 self._node.add_effect(heartbeat)
             return
         try:
-            fields = self._check(decode_cbor(message.body), NODE_REQUESTS)
-            self._handlers[fields["type"]](fields, partial(self._reply, message))
+            self._dispatch(decode(message.body, TO_NODE), partial(self._reply, message))
         except MalformedRequest as error:
             self._node.drop("node", error)
-            self._reply(message, refusal(f"not understood: {error.message}"))
+            self._reply(message, Refused(f"not understood: {error.message}"))
+
+    def _dispatch(self, request: ToNode, reply: Callable[[Message], None]) -> None:  # noqa: C901
+        match request:
+            case Seal() | Open() | Activate():
+                self._node.check_epoch(request.record.epoch)
+            case FromReplica():
+                self._node.check_epoch(request.epoch)
+        match request:
+            case Notices():
+                self._on_notices(request)
+            case Seal():
+                self._takeover.on_seal(request, reply)
+            case Open():
+                self._takeover.on_open(request, reply)
+            case Activate():
+                self._takeover.on_active(request.record)
+            case Fetch():
+                self._on_fetch(request, reply)
+            case RolledBack():
+                self._on_rolled_back(request, reply)
+            case FetchChunk():
+                self._snapshots.on_request(request, reply)
+            case FetchPiece():
+                reply(self._transport.piece(request))
+            case ChangeRanges():
+                self._hand_overs.on_order(request, reply)
+            case AwaitPart():
+                self._hand_overs.on_part_request(request, reply)
+            case CountKeys():
+                self._on_count(request, reply)
+            case FindMiddle():
+                self._on_middle(request, reply)
+            case Drain():
+                self._pauses.on_drain(request, reply)
+            case Stop():
+                self._pauses.on_stop(request, reply)
+            case Resume():
+                self._pauses.on_resume(request, reply)
+            case ReadChanges():
+                self._feeds.on_read(request.read, reply)
+            case AwaitChange():
+                self._feeds.on_wait(request.wait, reply)
+            case SqlBegin():
+                self._sql.source.on_begin(request, reply)
+            case SqlFetch():
+                self._sql.source.on_fetch(request, reply)
+            case SqlEnd():
+                self._sql.source.on_end(request)
+            case SqlFetchPage():
+                self._sql.results.on_page(request, reply)
+            case Remember():
+                records = [group_to_document(replica.log.group) for replica in self._node.replicas.values()]
+                reply(Remembered(to_document(self._node.map), records))
+            case ListCopies():
+                logs = [r.log for r in self._node.replicas.values() if r.log.last[1] or r.log.base_seq]
+                reply(Copies([Copy(log.group.id, log.epoch, log.last, log.time_ms, log.is_whole) for log in logs]))
+            case Hello():
+                if request.run != self._node.config.run:
+                    reply(Present(self._node.config.run))
+            case _:
+                assert_never(request)
 
     def express(self, message: Received) -> Publish | None:
         """Return the reply to a probe. The driver sends it outside a turn, so a busy node does not appear dead."""
@@ -112,29 +153,8 @@ class Control:
         replicas = node.replicas.values() if body == HEARTBEAT_REQUEST else ()
         return Publish(message.reply, heartbeat_of(node, replicas).encode())
 
-    def on_reply(self, callback: Reply, body: bytes | None) -> None:
-        """Validate another node's reply and pass it to `callback`."""
-        if body is None:
-            return
-        try:
-            fields = self._check(decode_cbor(body), REPLIES)
-            if fields["type"] == "large":
-                self._transport.fetch_large(fields, partial(self.on_reply, callback))
-            else:
-                callback(fields)
-        except MalformedRequest as error:
-            self._node.drop("answer", error)
-
-    def _check(self, fields: dict[str, Any], shapes: Shapes) -> dict[str, Any]:
-        """Return the message if it has a known shape and a plausible epoch. Raises MalformedRequest."""
-        message: dict[str, Any] = check(fields, shapes)
-        record = message.get("record")
-        if record or "epoch" in message:
-            self._node.check_epoch(record.epoch if record else message["epoch"])
-        return message
-
-    def _reply(self, message: Received, fields: dict[str, Any]) -> None:
-        body = encode_cbor({"node": self._node.config.id, **fields})
+    def _reply(self, message: Received, reply: Message) -> None:
+        body = encode_cbor({"node": self._node.config.id, **to_wire(reply)})
         self._node.reply(message, self._transport.fitting(body))
 
     # ---- replication ----
@@ -155,14 +175,10 @@ class Control:
         except MalformedRequest as error:
             node.drop("replicate", error)
 
-    def _on_notices(self, fields: dict[str, Any], _reply: Reply) -> None:
+    def _on_notices(self, notices: Notices) -> None:
         """Handle the one-way messages that another node's replicas sent in one turn."""
         node, replicas = self._node, self._node.replicas
-        for item in fields["items"]:
-            # A newer release may send other types. They must not make this node drop the acknowledgements beside them.
-            if type(item.get("type")) is str and item["type"] not in NOTICES:
-                continue
-            notice = check(item, NOTICES)
+        for notice in notices.items:
             if (replica := replicas.get(notice.group)) is None:
                 continue
             if notice.group in replicas.deferred:
@@ -181,78 +197,49 @@ class Control:
             if has_work:
                 replicas.dirty[notice.group] = replica
 
-    def _on_fetch(self, fields: dict[str, Any], reply: Reply) -> None:
+    def _on_fetch(self, request: Fetch, reply: Reply[Fetched]) -> None:
         """Read log entries for a replica that is catching up."""
-        replica = self._node.replicas.try_use(fields["group"])
-        attempt, after = (fields["epoch"], fields["nonce"]), fields["after"]
-        is_same_disk = fields["incarnation"] == self._node.config.incarnation
+        replica = self._node.replicas.try_use(request.group)
+        attempt, after = (request.epoch, request.nonce), request.after
+        is_same_disk = request.incarnation == self._node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
-            return reply(refusal("this replica is not in that epoch"))
+            return reply(Refused("this replica is not in that epoch"))
         replica.note_fetch()
         query = LogRead(replica.id, after, self._node.sizes.entry)
         return self._node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
 
-    def _on_rolled_back(self, fields: dict[str, Any], reply: Reply) -> None:
+    def _on_rolled_back(self, request: RolledBack, reply: Reply[Noted]) -> None:
         """Log the entries that a replica of the same epoch has discarded."""
-        replica = self._node.replicas.use_primary(fields["group"])
-        if replica is None or replica.log.promised != (fields["epoch"], fields["nonce"]):
-            return reply(refusal(NOT_PRIMARY))
-        return replica.log.log_rollback(fields["entries"], reply)
+        replica = self._node.replicas.use_primary(request.group)
+        if replica is None or replica.log.promised != (request.epoch, request.nonce):
+            return reply(Refused(NOT_PRIMARY))
+        return replica.log.log_rollback(request.entries, reply)
 
-    # ---- queries ----
+    # ---- queries about shards ----
 
-    def _on_hello(self, fields: dict[str, Any], reply: Reply) -> None:
-        """Reply to another process that runs under this node's id."""
-        if fields["run"] != self._node.config.run:
-            reply({"type": "here", "run": self._node.config.run})
-
-    def _on_count(self, fields: dict[str, Any], reply: Reply) -> None:
+    def _on_count(self, request: CountKeys, reply: Reply[KeyCount]) -> None:
         """Count the keys of shards that are about to be deleted."""
-        ranges = checked_ranges(fields["ranges"])
-        replica = self._node.replicas.use_primary(fields["group"])
+        replica = self._node.replicas.use_primary(request.group)
         if replica is None:
-            return reply(refusal(NOT_PRIMARY))
+            return reply(Refused(NOT_PRIMARY))
 
         def count(index: Index) -> None:
-            reply({"type": "count", "keys": sum([index.sizes(*pair)[0] for pair in ranges.pairs])})
+            reply(KeyCount(sum([index.sizes(*pair)[0] for pair in request.ranges.pairs])))
 
-        return self._with_index(replica, ranges, count)
+        return self._with_index(replica, request.ranges, count)
 
-    def _on_middle(self, fields: dict[str, Any], reply: Reply) -> None:
+    def _on_middle(self, request: FindMiddle, reply: Reply[Middle]) -> None:
         """Find the token that halves a shard's keys or its load."""
-        start, end = fields["start"], fields["end"]
-        replica = self._node.replicas.use_primary(fields["group"])
+        start, end = request.start, request.end
+        replica = self._node.replicas.use_primary(request.group)
         if replica is None or not replica.store.ranges.served.covers(start, end):
-            return reply(refusal("this replica does not serve the range"))
-        if fields["by_load"]:
-            return reply({"type": "middle", "key": replica.store.key_sample.middle(start, end)})
+            return reply(Refused("this replica does not serve the range"))
+        if request.by_load:
+            return reply(Middle(replica.store.key_sample.middle(start, end)))
         ranges = Ranges.of([(start, end)])
-        return self._with_index(
-            replica, ranges, lambda index: reply({"type": "middle", "key": index.middle(start, end)})
-        )
+        return self._with_index(replica, ranges, lambda index: reply(Middle(index.middle(start, end))))
 
     def _with_index(self, replica: Replica, ranges: Ranges, use: Callable[[Index], None]) -> None:
         """Call `use` when the index has these ranges. If that takes long, the coordinator asks again."""
         store, deadline_ns = replica.store, self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         store.indexer.when_indexed(ranges, deadline_ns, lambda: use(store.table.index()))
-
-    def _on_remembered(self, _fields: dict[str, Any], reply: Reply) -> None:
-        """Report this node's map and group records, so that a lost map can be restored (R10)."""
-        records = [group_to_document(r.log.group) for r in self._node.replicas.values()]
-        reply({"type": "remembered", "map": to_document(self._node.map), "records": records})
-
-    def _on_copies(self, _fields: dict[str, Any], reply: Reply) -> None:
-        """Report the logs that a forced recovery could start from, uncommitted entries included."""
-        logs = [replica.log for replica in self._node.replicas.values()]
-        copies = [
-            {
-                "group": log.group.id,
-                "epoch": log.epoch,
-                "last": log.last,
-                "time_ms": log.time_ms,
-                "is_whole": log.is_whole,
-            }
-            for log in logs
-            if log.last[1] or log.base_seq
-        ]
-        reply({"type": "copies", "copies": copies})

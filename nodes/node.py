@@ -36,7 +36,9 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
-from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat, to_wire
+from bus_kv.protocol.messages.base import to_wire
+from bus_kv.protocol.messages.events import decode_change
+from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import (
     NodeState,
@@ -118,7 +120,7 @@ class NodeMachine(Context):
         self.gateway.start_alone = self._on_verb
         self._uploads = Uploads(self)
         self._hand_overs = HandOvers(self)
-        self._watches = Watches(self, self.requests, self.transport)
+        self._watches = Watches(self, self.requests)
         pauses = Pauses(self)
         self._control = Control(
             self,
@@ -149,7 +151,7 @@ class NodeMachine(Context):
             self.sql.source,
             self.sql.results,
             pauses,
-            self._slices,
+            self.calls,
         ]
         self._timers = [component.timers for component in self._components]
         self._logged_roles: dict[str, tuple[Status, int]] = {}
@@ -176,8 +178,8 @@ class NodeMachine(Context):
                 if self.log_stalled:
                     self._stall(log="")
                 self._on_durable(ticket)
-            case Responded(correlation, body):
-                self._on_response(correlation, body)
+            case Responded(correlation, body) if not self.calls.on_responded(event):
+                self.gateway.on_response(correlation, body, now_ns)
             case Stored():
                 self._on_stored(event)
             case AppendStalled(reason):
@@ -227,18 +229,6 @@ class NodeMachine(Context):
                 self.suspicions.on_message(message)
             case channel:
                 raise AssertionError(f"no such channel: {channel}")
-
-    def _on_response(self, correlation: int, body: bytes | None) -> None:
-        waiting = self.transport.take_call(correlation)
-        if waiting is not None:
-            return self._control.on_reply(waiting, body)
-        if correlation in self.weights.lookout.probed:
-            return self.weights.lookout.on_response(correlation, body)
-        if self._presence.on_response(correlation, body):
-            return None
-        if not self.sql.on_response(correlation, body):
-            self.gateway.on_response(correlation, body, self.now_ns)
-        return None
 
     def take_ready(self, now_ns: int) -> Ready:
         """End the turn. Most turns have little to do, so each step is skipped unless it has work."""
@@ -511,7 +501,9 @@ class NodeMachine(Context):
         self._resize()
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
-        self.sql.on_map(old, map)
+        for id, node in changed_records(old.nodes, map.nodes).items():
+            if node.state is NodeState.DOWN:
+                self.calls.give_up(id)
         self._watches.on_map(old, map)
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):

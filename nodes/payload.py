@@ -15,7 +15,7 @@ from bus_kv.protocol.shard_map import NodeState
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat
+    from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat
     from bus_kv.protocol.shard_map import ShardMap
 
 OVERSIZED_SHOWN_NS = 60 * SECOND_NS

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from bus_kv.core.disk import Trim
-    from bus_kv.protocol.messages import RangesChange
+    from bus_kv.protocol.ranges import RangesChange
     from bus_kv.protocol.shard_map import Group, Member
     from nodes.memory import Budget
     from nodes.replication.local_log import Environment

@@ -20,7 +20,7 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.messages import decode_change
+from bus_kv.protocol.messages.events import decode_change
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import CheckedTxn, DataRequest
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.imports import Import
     from bus_kv.protocol.logged import LoggedBatch
+    from bus_kv.protocol.messages.snapshot import ChunkCursor
     from bus_kv.protocol.sql import Scan
 
 Record: TypeAlias = tuple[bytes, int, int, int | None]
@@ -490,10 +491,6 @@ class ReadChunk(DiskQuery[ScanChunk]):
 @dataclass(slots=True)
 class EndRead(DiskQuery[None]):
     read: str
-
-
-ChunkCursor: TypeAlias = tuple[str, int, int, Sequence[int | bytes | str] | None]
-"""Where a chunk of a snapshot begins: (table, section, number of sections, sort key of the row before)."""
 
 
 class StateChunk(NamedTuple):

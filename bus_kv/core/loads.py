@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from bus_kv.knobs import SECOND_NS
 
 if TYPE_CHECKING:
-    from bus_kv.protocol.messages import Heartbeat, ReplicaReport, Run
+    from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, Run
     from bus_kv.protocol.shard_map import Group, Shard, ShardMap
 
 MEASURED_SHARE = 0.4

@@ -226,7 +226,7 @@ sampled requests are propagated."""
 def shaped(value: Any, shape: type[T]) -> T:
     """Convert a decoded value to a type and drop unknown fields. Raises MalformedRequest, which names the field."""
     try:
-        return msgspec.convert(value, shape, builtin_types=(bytes,))
+        return msgspec.convert(value, shape, builtin_types=(bytes,), dec_hook=_from_wire)
     except msgspec.ValidationError as error:
         raise MalformedRequest(str(error).replace("$.", "")) from None
 
@@ -235,6 +235,11 @@ def unshaped(value: msgspec.Struct) -> dict[str, Any]:
     """Convert a struct to the fields of a body. This inverts `shaped`."""
     fields: dict[str, Any] = msgspec.to_builtins(value, builtin_types=(bytes,))
     return fields
+
+
+def _from_wire(kind: Any, value: object) -> object:
+    """Let a class that msgspec does not know, such as `Ranges`, check and convert its own values."""
+    return kind.from_wire(value)
 
 
 # ---- trace contexts ----

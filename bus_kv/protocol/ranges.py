@@ -12,6 +12,9 @@ from hashlib import blake2b
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.codec import Count, Text, shaped
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
@@ -65,10 +68,13 @@ class Ranges(tuple[bytes, ...]):
                 bounds += (start, end)
         return cls(bounds)
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether the bounds are ascending pairs. Bounds from a message may not be."""
-        return len(self) % 2 == 0 and all(low < high for low, high in pairwise(self))
+    @classmethod
+    def from_wire(cls, value: object) -> Ranges:
+        """Raises MalformedRequest unless the value is a list of ascending pairs of bounds."""
+        bounds = shaped(value, list[bytes])
+        if len(bounds) % 2 or any(low >= high for low, high in pairwise(bounds)):
+            raise MalformedRequest("range bounds must be ascending pairs")
+        return cls(bounds)
 
     @property
     def pairs(self) -> list[tuple[bytes, bytes]]:
@@ -111,11 +117,11 @@ class HandOver(NamedTuple):
     """The transfer of token ranges and their data between two groups. A group has one hand-over at a time, so the
     numbers ascend in its log."""
 
-    number: int = 0
-    giver: str = ""
-    taker: str = ""
+    number: Count = 0
+    giver: Text = ""
+    taker: Text = ""
     ranges: Ranges = NO_TOKENS
-    epoch: int = 0
+    epoch: Count = 0
     """Epoch of the loss in the giver's log; 0 until the loss is logged."""
 
     @property
@@ -125,6 +131,28 @@ class HandOver(NamedTuple):
 
 
 NO_HAND_OVER = HandOver()
+
+
+class RangesChange(NamedTuple):
+    """A change that this map version requires: the group loses some tokens (LOSS) and gains others (GAIN)."""
+
+    version: Count
+    lose: Ranges
+    gain: Ranges
+    hand_over: HandOver = NO_HAND_OVER
+    """The hand-over that the loss or gain belongs to. Without one, lost ranges are deleted and gained ranges start
+    empty."""
+
+
+def checked_change(fields: object) -> RangesChange:
+    """Convert the wire form of a RangesChange. Raises MalformedRequest."""
+    change = shaped(fields, RangesChange)
+    handed = change.hand_over
+    if handed.number and not (handed.ranges and {change.lose, change.gain} == {handed.ranges, ()}):
+        raise MalformedRequest("a hand-over must either lose or gain exactly its ranges")
+    if change.lose & change.gain:
+        raise MalformedRequest("a range is lost and gained at once")
+    return change
 
 
 def is_part(name: str) -> bool:

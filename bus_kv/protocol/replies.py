@@ -210,3 +210,10 @@ def result_of(batch: b.Batch, reply: b.BatchReply, i: int, shard: str, node: str
     if reply.read is not None:
         result["read"] = {"epoch": reply.read[0], "seq": reply.read[1], "age_ms": reply.read[2]}
     return result
+
+
+def failure_headers(error: BusKVError) -> dict[str, str]:
+    """Return the two error headers of ADR-32. Header text must be one line of ASCII."""
+    text = f"{error.code}: {error.message}".encode("ascii", "replace").decode()
+    printable = "".join(c if " " <= c <= "~" else " " for c in text)
+    return {"Nats-Service-Error": " ".join(printable.split()), "Nats-Service-Error-Code": str(error.status)}

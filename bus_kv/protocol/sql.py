@@ -1,14 +1,14 @@
-"""The messages by which nodes run an SQL query together (nodes/sql/DESIGN.md), and the columns of the views."""
+"""The columns of the views that SQL queries read, and the description of a scan (nodes/sql/DESIGN.md)."""
 
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Annotated, Any, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Any, Literal, TypeAlias, TypedDict
 
 from msgspec import Meta
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, Text, TraceContext
+from bus_kv.protocol.codec import Count, Id, Text
 from bus_kv.protocol.ranges import PREFIX_BYTES
 
 _SHARD = {"keyspace": "VARCHAR", "shard": "VARCHAR"}
@@ -130,59 +130,3 @@ def check_bounds(scan: Scan) -> None:
         is_ordered = all(left[1] <= right[0] for left, right in pairwise(shards))
         if not is_ordered or any(start >= end for start, end, _, _ in shards):
             raise MalformedRequest("the shards of a scan must be ascending and disjoint")
-
-
-class _Message(TypedDict):
-    type: str
-
-
-class _AboutRead(_Message):
-    read: Text
-    """The secret id of a read transaction."""
-
-
-class _Begin(_AboutRead):
-    groups: Annotated[list[Id], Meta(min_length=1)]
-    settled: tuple[bytes, bytes]
-    """The transactions that hold these tokens for writing must be settled first."""
-    lifetime_ms: Count
-    trace: NotRequired[TraceContext]
-
-
-class _Begun(_Message):
-    ranges: dict[Id, list[bytes]]
-    """The tokens that each group has in the read transaction."""
-    map_version: Count
-
-
-class _Fetch(_AboutRead):
-    scan: Count
-    number: Count
-    """Counts the requests of a scan from 0."""
-    begins: Scan | None
-    """Present in request 0."""
-
-
-class _Chunk(_Message):
-    chunk: bytes | None
-    """The next bytes of an Arrow IPC stream; None at the end of the scan."""
-    ends_piece: bool
-
-
-class _FetchPage(_Message):
-    cursor: Text
-    keyspace: Id | None
-    codec: Literal["json", "cbor"]
-
-
-class _Page(_Message):
-    body: bytes | None
-
-
-class _Refused(_Message):
-    reason: str
-
-
-SQL_REQUESTS = {"sql_begin": _Begin, "sql_fetch": _Fetch, "sql_end": _AboutRead, "sql_page": _FetchPage}
-SQL_REPLIES = {"sql_begin": _Begun, "sql_fetch": _Chunk, "sql_page": _Page, "refused": _Refused}
-"""A reply has the type of its request, unless it is a refusal."""

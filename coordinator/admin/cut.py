@@ -6,13 +6,15 @@ nodes/groups/cut.py is their side. A cut is tried once and stores nothing. If it
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from bus_kv.core.node_calls import NO_ANSWER
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import unshaped
+from bus_kv.protocol.messages.base import Ask, Refused, bind
+from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
 from bus_kv.protocol.ranges import token_range
 from bus_kv.protocol.shard_map import GroupState
 from bus_kv.protocol.watch import BEGINNING, Cursor, Segment, scope_of
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
 
 FIRST_FORMAT = 2
 """Nodes that know this format can pause, whichever format the cluster writes."""
-NEXT_STEP = {"drain": "stop", "stop": "resume"}
 REST_FACTOR, REST_NS_MIN, REST_NS_MAX = 4, 20 * MILLISECOND_NS, 4 * SECOND_NS
 """The next cut waits for this multiple of the last one's duration, so cuts cannot starve writers."""
 
@@ -35,8 +36,8 @@ REST_FACTOR, REST_NS_MIN, REST_NS_MAX = 4, 20 * MILLISECOND_NS, 4 * SECOND_NS
 class Cuts:
     """Takes one cut at a time. All requests that have arrived before it begins share it."""
 
-    def __init__(self, view: ClusterView) -> None:
-        self._view = view
+    def __init__(self, view: ClusterView, ask: Ask) -> None:
+        self._view, self._ask = view, ask
         self._running: tuple[_Cut, int, list[Result]] | None = None
         """The cut in progress, the time at which it began, and the place for its result."""
         self._next: list[Result] | None = None
@@ -52,7 +53,7 @@ class Cuts:
             self._running = self._next = None
             return
         if self._next is not None and self.next_ns <= now_ns:
-            self._running, self._next = (_Cut(map, self._view), now_ns, self._next), None
+            self._running, self._next = (_Cut(map, self._view, self._ask), now_ns, self._next), None
         if self._running is not None:
             cut, began_ns, results = self._running
             if (result := cut.result(map)) is not None:
@@ -66,52 +67,48 @@ class Cuts:
 
 
 class _Cut:
-    def __init__(self, map: ShardMap, view: ClusterView) -> None:
-        self._map, self._view = map, view
+    def __init__(self, map: ShardMap, view: ClusterView, ask: Ask) -> None:
+        self._map, self._view, self._ask = map, view, ask
         self._pauses: dict[str, tuple[int, int]] = {}
         """Group -> the name of its pause, until it is told to resume."""
-        self._replies: dict[str, dict[str, Any]] = {}
-        """The replies to the current step."""
-        self._time_ms = view.now_ms
-        self._is_done, self._failure = False, _obstacle(map, view)
-        if not self._failure:
-            self._send("drain")
+        self._stopped: set[str] = set()
+        self._resumed: dict[str, Resumed] = {}
+        self._time_ms, self._failure = view.now_ms, _obstacle(map, view)
+        for id, group in () if self._failure else map.groups.items():
+            ask(group.primary, Drain(id), bind(self._on_reply, id))
 
-    def _send(self, step: str) -> None:
-        pauses, self._replies = self._pauses, {}
-        if step == "resume":
-            self._pauses, self._time_ms = {}, self._view.now_ms
-        self._is_done = not self._map.groups
-        for id in self._map.groups if step == "drain" else [*pauses]:
-            query = {"type": step, "group": id} | ({"pause": pauses[id]} if id in pauses else {})
-            primary = self._map.groups[id].primary
-            self._view.request(primary, query, partial(self._on_reply, step, id))
-
-    def _on_reply(self, step: str, group: str, reply: dict[str, Any] | None) -> None:
-        if reply is None or reply["type"] != step:
-            reason = reply.get("reason", "it refuses") if reply else "its primary does not answer"
-            self._failure = self._failure or f"group {group}: {reason}"
-        elif step == "drain":
-            self._pauses[group] = reply["pause"]
-        if self._failure:
-            return self._send("resume")  # the others need not wait for the end of their leases
-        self._replies[group] = reply or {}
-        if len(self._replies) < len(self._map.groups):
-            return None
-        self._is_done = step not in NEXT_STEP
-        return None if self._is_done else self._send(NEXT_STEP[step])
+    def _on_reply(self, group: str, reply: Drained | Stopped | Resumed | Refused) -> None:
+        match reply:
+            case Drained():
+                self._pauses[group] = reply.pause
+            case Stopped():
+                self._stopped.add(group)
+            case Resumed():
+                self._resumed[group] = reply
+            case Refused():
+                reason = "its primary does not answer" if reply is NO_ANSWER else reply.reason or "it refuses"
+                self._failure = self._failure or f"group {group}: {reason}"
+        groups = self._map.groups
+        # After a failure the others resume at once, so that they need not wait for the end of their leases.
+        if self._failure or (isinstance(reply, Stopped) and len(self._stopped) == len(groups)):
+            pauses, self._pauses, self._time_ms = self._pauses, {}, self._view.now_ms
+            for id, pause in pauses.items():
+                self._ask(groups[id].primary, Resume(id, pause), bind(self._on_reply, id))
+        elif isinstance(reply, Drained) and len(self._pauses) == len(groups):
+            for id, pause in self._pauses.items():
+                self._ask(groups[id].primary, Stop(id, pause), bind(self._on_reply, id))
 
     def result(self, now: ShardMap) -> Result | None:
         """Return the cut as a watch cursor per keyspace, or why it is void, or None while it is in progress."""
-        map, replies = self._map, self._replies
+        map, replies = self._map, self._resumed
         if self._failure:
             return _void(self._failure)
-        if not self._is_done:
+        if len(replies) < len(map.groups):
             return None
         # A group that this cut does not know could have decided a transaction meanwhile.
         is_same = (now.groups.keys(), now.keyspaces) == (map.groups.keys(), map.keyspaces)
         if not is_same or any(
-            reply["ranges"] != [*map.ranges_of(map.shards_of(group))] or reply["map_version"] > now.map_version
+            reply.ranges != map.ranges_of(map.shards_of(group)) or reply.map_version > now.map_version
             for group, reply in replies.items()
         ):
             return _void("the shard map has changed")
@@ -119,7 +116,7 @@ class _Cut:
         for name in sorted(map.keyspaces.keys() - map.staged.keys()):
             keyspace = map.keyspaces[name]
             segments = [
-                Segment(*token_range(keyspace.prefix, start, end), replies[group]["point"])
+                Segment(*token_range(keyspace.prefix, start, end), replies[group].point)
                 for start, end, group, _ in map.stretches(name)
             ]
             empty = [Segment(*token_range(keyspace.prefix), BEGINNING)]

@@ -20,7 +20,8 @@ from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.format import check_document
-from bus_kv.protocol.messages import checked_group
+from bus_kv.protocol.messages.base import Ask, Refused, bind, checked_group
+from bus_kv.protocol.messages.failover import Copies, ListCopies, Remember, Remembered
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Shard, ShardState, from_document
 from coordinator.groups.roles import Roles, is_stopped, next_epoch, reconfigured, with_record
@@ -53,22 +54,24 @@ def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
     view, map = context.view, context.map
     if view.requests.restore or (map and not map.map_version and view.is_behind(map)):
         for node in sorted(view.beats):
-            context.ask(node, {"type": "remembered"}, partial(_on_remembered, context, node))
+            context.calls.ask(node, Remember(), bind(_on_remembered, context, node))
             poll(node)
 
 
-def _on_remembered(context: Context, node: str, reply: dict[str, Any]) -> None:
+def _on_remembered(context: Context, node: str, reply: Remembered | Refused) -> None:
+    if isinstance(reply, Refused):
+        return
     view = context.view
     newest_version = max([beat.map_version for beat in view.beats.values()], default=0)
-    check_document(reply["map"], newest_version - 1)
+    check_document(reply.map, newest_version - 1)
     try:
-        map = from_document(reply["map"])
+        map = from_document(reply.map)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise MalformedRequest(f"map is not a shard map: {error!r}") from None
     if view.memory.is_foreign(map.cluster):
         context.emit(*context.dropped.note_foreign(node))
         return
-    for record in [checked_group(record) for record in reply["records"]]:
+    for record in [checked_group(record) for record in reply.records]:
         known = view.memory.records.get(record.id)
         if record.state is GroupState.ACTIVE and (not known or record.epoch > known.epoch):
             view.memory.records[record.id] = record
@@ -294,22 +297,22 @@ def _with_keyspace_of(token: bytes, group: Group, map: ShardMap) -> tuple[str, S
 class Recovery:
     """One `recover` request: collects the remaining replicas, makes a plan, and applies it once accepted."""
 
-    def __init__(self, view: ClusterView) -> None:
+    def __init__(self, view: ClusterView, ask: Ask) -> None:
         self._view = view
         self._accepted: dict[str, tuple[int, dict[str, Any]]] = {}
         """Group -> its epoch in the plan, and the replica to continue from."""
-        self._copies: dict[str, dict[str, Any] | None] = {}
-        """Node -> its reply to `copies`, or None if it did not reply."""
+        self._copies: dict[str, Copies | Refused] = {}
+        """Node -> its reply."""
         self._left: list[str] = []
         """Groups of the accepted plan that have no usable replica."""
         self._asked = [id for id in sorted(view.beats) if id not in view.down]
         for node in self._asked:
-            view.ask(node, {"type": "copies"}, partial(self._copies.__setitem__, node))
+            ask(node, ListCopies(), partial(self._copies.__setitem__, node))
 
     @property
     def has_all_replies(self) -> bool:
         """Whether all nodes have replied. Raises ShardUnavailable for a silent one: it may have the best log."""
-        late = [node for node, copies in self._copies.items() if copies is None]
+        late = [node for node, copies in self._copies.items() if isinstance(copies, Refused)]
         silent = [node for node in late if node not in self._view.down]
         if silent:
             raise ShardUnavailable(f"node {silent[0]} does not reply; retry in a moment")
@@ -333,16 +336,11 @@ class Recovery:
         """Return the remaining replicas of a group, best first."""
         members = {member.node for member in _last_members(group) if self._view.is_up(member)}
         copies = [
-            {
-                "node": node,
-                "last": [*copy["last"]],
-                "time_ms": copy["time_ms"],
-                "is_whole": copy["is_whole"] or node in members,
-            }
+            {"node": node, "last": [*copy.last], "time_ms": copy.time_ms, "is_whole": copy.is_whole or node in members}
             for node, reported in sorted(self._copies.items())
-            if reported
-            for copy in reported["copies"]
-            if copy["group"] == group.id and copy["epoch"] >= group.begun and copy["last"][1]
+            if isinstance(reported, Copies)
+            for copy in reported.copies
+            if copy.group == group.id and copy.epoch >= group.begun and copy.last[1]
         ]
         return sorted(copies, key=itemgetter("is_whole", "last"), reverse=True)
 

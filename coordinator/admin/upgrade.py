@@ -9,7 +9,7 @@ from bus_kv.core.machine import Publish
 from bus_kv.errors import PreconditionFailed
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.format import FORMAT
-from bus_kv.protocol.messages import CoordinatorBeat
+from bus_kv.protocol.messages.heartbeat import CoordinatorBeat
 from bus_kv.protocol.shard_map import NodeState
 
 if TYPE_CHECKING:

@@ -30,6 +30,8 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import admin
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
+from bus_kv.protocol.messages.base import Ask, Refused
+from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.public_map import ServedGroup
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
@@ -107,11 +109,13 @@ class _Pending:
 
 
 class Admin:
-    def __init__(self, view: ClusterView, operations: Operations, knobs: Knobs, max_payload_bytes: int) -> None:
+    def __init__(
+        self, view: ClusterView, ask: Ask, operations: Operations, knobs: Knobs, max_payload_bytes: int
+    ) -> None:
         self._view = view
         self.max_payload_bytes = max_payload_bytes
         self._operations, self._knobs = operations, knobs
-        self._cuts = Cuts(view)
+        self._ask, self._cuts = ask, Cuts(view, ask)
         self._pending: list[_Pending] = []
         self._cleanups: list[Callable[[], object]] = []
         """The cleanups of the request that is being started."""
@@ -266,16 +270,18 @@ class Admin:
 
     def _halve(self, shard: Shard, by_load: bool, advice: str, map: ShardMap) -> Check:
         """Split a shard at the middle key that its primary reports."""
-        replies: list[dict[str, Any] | None] = []
-        self._view.ask_for_middle(shard, by_load, map, replies.append)
+        replies: list[Middle | Refused] = []
+        self._ask(
+            map.groups[shard.group].primary, FindMiddle(shard.group, *map.tokens_of(shard), by_load), replies.append
+        )
 
         def middle() -> bytes:
-            if replies[0] is None:
+            if isinstance(reply := replies[0], Refused):
                 raise ShardUnavailable(f"shard {shard.id} is unavailable; retry in a moment")
-            if replies[0]["key"] is None:
+            if reply.key is None:
                 has = "one key with most of its load" if by_load else "fewer than two keys"
                 raise MalformedRequest(f"shard {shard.id} has {has}: {advice}")
-            return bytes(replies[0]["key"][PREFIX_BYTES:])
+            return reply.key[PREFIX_BYTES:]
 
         return self._change(
             "split",
@@ -363,7 +369,7 @@ class Admin:
         group, id, is_forced = named_group(request.shard, map), request.shard, request.force
         if id in map.shards:
             find = partial(same_shard, map.shards[id])
-            deletion = Deletion(f"shard {id}", find, is_forced, map, self._view)
+            deletion = Deletion(f"shard {id}", find, is_forced, map, self._view, self._ask)
         elif not is_stopped(group, self._view):
             raise PreconditionFailed(f"{id} is a group that has not stopped: delete its shards or keyspaces")
         elif not is_forced:
@@ -371,7 +377,9 @@ class Admin:
             arriving = ", and may lose those that are moving to it" if is_taker else ""
             raise PreconditionFailed(f"{id} is a group: --force discards the keys of all its shards{arriving}")
         else:
-            deletion = Deletion(f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id)
+            deletion = Deletion(
+                f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, self._ask, group=id
+            )
         return self._delete("delete_shard", id, deletion, {"shard": id})
 
     def _delete_keyspace(self, request: admin.DeleteKeyspaceRequest, map: ShardMap) -> Check:
@@ -379,7 +387,9 @@ class Admin:
         named_keyspace(name, map)
         if name == "default":
             raise PreconditionFailed("keyspace default cannot be deleted; delete its shards instead")
-        deletion = Deletion(f"keyspace {name}", lambda now: now.ordered(name), request.force, map, self._view, name)
+        deletion = Deletion(
+            f"keyspace {name}", lambda now: now.ordered(name), request.force, map, self._view, self._ask, name
+        )
         done = {"keyspace": name, "shards": [shard.id for shard in map.ordered(name)]}
         return self._delete("delete_keyspace", name, deletion, done)
 
@@ -488,7 +498,7 @@ class Admin:
             raise PreconditionFailed(
                 "nodes remember a newer shard map: restore that first (bus-kv doctor --restore-map)"
             )
-        recovery, is_accepted = Recovery(self._view), False
+        recovery, is_accepted = Recovery(self._view, self._ask), False
 
         def check(map: ShardMap) -> Result | None:
             nonlocal is_accepted

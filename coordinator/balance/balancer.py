@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.loads import Load, Loads
 from bus_kv.errors import ShardUnavailable
+from bus_kv.protocol.messages.base import Ask, Refused, bind
+from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, Shard, ShardState, settings_of
 from coordinator.balance.nodes import (
@@ -146,7 +147,8 @@ def with_step(step: Step, map: ShardMap, view: ClusterView, nonce: Callable[[], 
 
 
 class AutoBalancer:
-    def __init__(self, view: ClusterView, knobs: Knobs, max_payload_bytes: int) -> None:
+    def __init__(self, view: ClusterView, ask: Ask, knobs: Knobs, max_payload_bytes: int) -> None:
+        self._ask = ask
         self._view, self._knobs = view, knobs
         self.max_payload_bytes = max_payload_bytes
         """Automatic splits stop when the map has half of this. The remaining room is reserved for operators."""
@@ -218,17 +220,18 @@ class AutoBalancer:
         if shard.id in begun or len(begun) >= SPLITS_MAX:
             return
         self._asked.add(shard.id)
-        self._view.ask_for_middle(shard, by_load, map, partial(self._on_middle, shard, by_load))
+        request = FindMiddle(shard.group, *map.tokens_of(shard), by_load)
+        self._ask(map.groups[shard.group].primary, request, bind(self._on_middle, shard, by_load))
 
-    def _on_middle(self, shard: Shard, by_load: bool, reply: dict[str, Any] | None) -> None:
+    def _on_middle(self, shard: Shard, by_load: bool, reply: Middle | Refused) -> None:
         self._asked.discard(shard.id)
-        at = bytes(reply["key"][PREFIX_BYTES:]) if reply and reply["key"] else b""
+        at = reply.key[PREFIX_BYTES:] if isinstance(reply, Middle) and reply.key else b""
         if is_inside(shard, at):
             self._splits[shard.id] = (shard, at, by_load)
             self._view.requests.changes[_CHANGE] = self._changed
         else:
             # Let the planners work without this split for a while. Retry sooner if the primary did not reply.
-            pause_s = self._knobs.split_load_s * (2 if reply else 1 / 6)
+            pause_s = self._knobs.split_load_s * (2 if isinstance(reply, Middle) else 1 / 6)
             self._view.work.delays.block("split by load" if by_load else "split", [shard.id], pause_s)
 
     def _end_splits(self, map: ShardMap) -> None:

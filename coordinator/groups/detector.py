@@ -17,14 +17,15 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.format import can_use
-from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, HEARTBEAT_REQUEST, PROBE, decode_heartbeat
+from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
+from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE, decode_heartbeat
 from coordinator.groups.roles import new_epochs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages import Heartbeat, Run
+    from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
     from bus_kv.protocol.settings import Settings
     from bus_kv.protocol.shard_map import ShardMap
     from coordinator.context import Context
@@ -285,7 +286,7 @@ class Monitor:
 
     def send_probes(self) -> None:
         for node in self._detector.take_probes():
-            self._context.request(node, PROBE, partial(self._on_probe_reply, node))
+            self._context.calls.send(node, PROBE, partial(self._on_probe_reply, node))
 
     def _on_probe_reply(self, node: str, body: bytes | None) -> None:
         if body is None:
@@ -324,7 +325,7 @@ class Monitor:
             elif (beat := decode_heartbeat(body)).node == node:
                 self._accept(beat, is_periodic)
 
-        self._context.request(node, HEARTBEAT_REQUEST, on_body)
+        self._context.calls.send(node, HEARTBEAT_REQUEST, on_body)
 
     def _accept(self, beat: Heartbeat, is_periodic: bool) -> None:
         context, view, map = self._context, self._view, self._context.map
@@ -339,7 +340,7 @@ class Monitor:
         is_current = map is not None and map.map_version >= max(beat.map_version, 1)
         if map is not None and is_current and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
             error = MalformedRequest(f"no map can have assigned epoch {promised}")
-            context.emit(*context.dropped.note("heartbeat", error))
+            context.drop("heartbeat", error)
             return
         view.beats[beat.node] = beat
         (view.full.add if beat.trouble else view.full.discard)(beat.node)
@@ -363,7 +364,7 @@ class Monitor:
         if beat.formats[0] > map.format and beat.map_version > map.map_version:
             return False  # the store has lost the newer map, which this node helps to restore
         text = f"node {beat.node} runs release {beat.version}, which cannot use format {map.format}"
-        context.emit(*context.dropped.note("heartbeat", MalformedRequest(text)))
+        context.drop("heartbeat", MalformedRequest(text))
         return True
 
     def _is_outdated(self, beat: Heartbeat) -> bool:

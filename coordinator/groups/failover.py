@@ -17,15 +17,14 @@ invariants R1–R13 and I1–I7 are in docs/invariants.md.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Publish
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.floor import floors_in, highest_floor, write_quorum
-from bus_kv.protocol.messages import checked_group
-from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_to_document
+from bus_kv.protocol.messages.base import Refused, bind, encode
+from bus_kv.protocol.messages.failover import Activate, Open, Opened, Seal, Sealed
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState
 from coordinator.groups.roles import (
     Roles,
     awaits_shards,
@@ -48,6 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
+    from bus_kv.protocol.codec import Position
     from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.context import Context
     from coordinator.groups.roles import Members
@@ -228,32 +228,15 @@ class Attempt:
     def id(self) -> tuple[int, str]:
         return self.group.epoch, self.group.nonce
 
-    def messages(self, now_ns: int) -> list[tuple[Member, dict[str, Any]]]:
-        """Return the messages that still need a reply, with their receivers."""
-        group = self.group
-        if self.opened:
-            return []
-        if not self.is_sealed:
-            assert group.last_active is not None, "R10: a seal names the last active configuration"
-            seal = {"type": "seal", "record": group_to_document(group)}
-            unsealed = [m for m in group.last_active.members if m not in self.sealed]
-            return [(m, {**seal, "incarnation": m.incarnation}) for m in unsealed]
-        if now_ns < self.open_from_ns:
-            return []
-        primary = group.member(group.primary)
-        assert primary is not None, "a primary is a member"
-        return [(primary, self._open_message(primary))]
-
-    def on_reply(self, member: Member, reply: dict[str, Any], now_ns: int) -> None:
-        if (reply.get("epoch"), reply.get("nonce")) != self.id:
+    def on_reply(self, member: Member, reply: Sealed | Opened, now_ns: int) -> None:
+        if (reply.epoch, reply.nonce) != self.id:
             return
-        if reply["type"] == "sealed":
-            if not self.is_sealed:  # one quorum is enough, so later replies do not prolong the wait
-                rest_ns = reply.get("lease_rest_ms", 0) * MILLISECOND_NS
-                self.lease_ends_ns = max(self.lease_ends_ns, now_ns + rest_ns)
-            self.sealed[member] = reply["last"]
-        elif reply["type"] == "opened":
+        if isinstance(reply, Opened):
             self.opened = True
+            return
+        if not self.is_sealed:  # one quorum is enough, so later replies do not prolong the wait
+            self.lease_ends_ns = max(self.lease_ends_ns, now_ns + reply.lease_rest_ms * MILLISECOND_NS)
+        self.sealed[member] = reply.last
 
     @property
     def is_sealed(self) -> bool:
@@ -282,16 +265,15 @@ class Attempt:
             return 0
         return self.lease_ends_ns
 
-    def _open_message(self, primary: Member) -> dict[str, Any]:
-        """Build the `open` message. It names the sealed log with the greatest (epoch, seq), and its holder."""
+    def newest_log(self, primary: Member) -> tuple[Member, Position]:
+        """Return the holder and the end of the sealed log with the greatest (epoch, seq). Prefer the new primary.
+
+        That log has every committed entry. A majority had each of them, and the sealed members include one of every
+        majority. A log that ends in a later epoch has it too, because that epoch began with a log chosen like this.
+        """
         sealed = self.sealed or {primary: (0, 0)}
         source = max(sealed, key=lambda member: (sealed[member], member == primary))
-        return {
-            "type": "open",
-            "record": group_to_document(self.group),
-            "best": sealed[source],
-            "source": [source.node, source.incarnation],
-        }
+        return source, sealed[source]
 
     def timeout_ns(self, knobs: Knobs) -> int:
         """Return the timeout. It doubles with each attempt, which keeps the list of attempts in the map short."""
@@ -332,11 +314,21 @@ class Takeovers:
         """Send the seals of each attempt, or its `open` once it is sealed and the old lease has ended."""
         context, clocks = self._context, self._view.clocks
         for attempt in attempts:
-            for member, message in attempt.messages(context.now_ns):
-                if message["type"] == "open":
-                    time_ms = context.now_ns // MILLISECOND_NS + clocks.ahead_ms
-                    message["time"] = (time_ms, clocks.is_agreed)
-                context.ask(member.node, message, partial(self._on_reply, attempt, member))
+            group = attempt.group
+            if not attempt.is_sealed:
+                assert group.last_active is not None, "R10: a seal names the last active configuration"
+                for member in group.last_active.members:
+                    if member not in attempt.sealed:
+                        context.calls.ask(
+                            member.node, Seal(group, member.incarnation), bind(self._on_reply, attempt, member)
+                        )
+            elif not attempt.opened and context.now_ns >= attempt.open_from_ns:
+                primary = group.member(group.primary)
+                assert primary is not None, "a primary is a member"
+                source, best = attempt.newest_log(primary)
+                time = context.now_ns // MILLISECOND_NS + clocks.ahead_ms, clocks.is_agreed
+                request = Open(group, best, (source.node, source.incarnation), time)
+                context.calls.ask(primary.node, request, bind(self._on_reply, attempt, primary))
             attempt.awaits_lease = attempt.is_sealed and context.now_ns < attempt.open_from_ns
             attempt.retry_ns = attempt.open_from_ns if attempt.awaits_lease else context.now_ns + context.retry_ns
             context.timers.start_by("attempts", attempt.retry_ns, self._resend)
@@ -347,12 +339,13 @@ class Takeovers:
         if waiting:
             self._context.timers.start("attempts", min(a.retry_ns for a in waiting), self._resend)
 
-    def _on_reply(self, attempt: Attempt, member: Member, reply: dict[str, Any]) -> None:
+    def _on_reply(self, attempt: Attempt, member: Member, reply: Sealed | Opened | Refused) -> None:
         group, view = attempt.group, self._view
         if self.attempts.get(group.id) is not attempt:
             return
         was_sealed = attempt.is_sealed
-        attempt.on_reply(member, reply, self._context.now_ns)
+        if not isinstance(reply, Refused):
+            attempt.on_reply(member, reply, self._context.now_ns)
         if attempt.is_sealed and not was_sealed:
             attempt.sealed_ns = self._context.now_ns
             self._send([attempt])
@@ -364,10 +357,10 @@ class Takeovers:
             # The last heartbeat predates the opening. Update it, or it would trigger another takeover.
             if report := view.primary_report(group):
                 report.epoch, report.nonce, report.status = group.epoch, group.nonce, "opened"
-        if reply["type"] == "refused":
+        if isinstance(reply, Refused):
             self._on_refused(attempt, reply)
 
-    def _on_refused(self, attempt: Attempt, reply: dict[str, Any]) -> None:
+    def _on_refused(self, attempt: Attempt, reply: Refused) -> None:
         """Handle a replica's refusal.
 
         After a later promise or a gap in the log the attempt cannot succeed, so it ends, and `_retry` chooses the roles
@@ -375,16 +368,16 @@ class Takeovers:
         refusal the attempt continues until its timeout.
         """
         context, view, group = self._context, self._view, attempt.group
-        if "known_record" in reply:
-            if checked_group(reply["known_record"]).served_epoch >= group.epoch:
+        if reply.known_record is not None:
+            if reply.known_record.served_epoch >= group.epoch:
                 context.map_is_stale = True  # this attempt or a later one is already ACTIVE
             else:
                 view.memory.lost_groups.add(group.id)  # the map store has lost data (R10)
-        promised_epoch = reply.get("promised", (0, ""))[0]
+        promised_epoch = reply.promised[0] if reply.promised else 0
         if promised_epoch >= group.epoch:
             # The epochs are equal if the primary restarted after opening. It never resumes an epoch (R7).
             view.attempts.epoch_floor = max(view.attempts.epoch_floor, promised_epoch)
-        elif reply.get("log_gap") == attempt.id:
+        elif reply.log_gap == attempt.id:
             # The newest log begins after the end of the primary's, so its holder must become primary.
             view.attempts.log_gaps.add(group.id)
             for member, last in attempt.sealed.items():  # seals are more recent than heartbeats
@@ -420,7 +413,7 @@ class Takeovers:
             if group.primary != node or group.state is not GroupState.ACTIVE or report is None:
                 continue
             if (report.epoch, report.nonce, report.status) == (group.epoch, group.nonce, "opened"):
-                body = encode_cbor({"type": "active", "record": group_to_document(group)})
+                body = encode(Activate(group))
                 self._context.emit(Publish(self._context.config.subjects.node_inbox(node), body))
 
     @property

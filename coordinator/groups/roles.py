@@ -19,7 +19,7 @@ from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, majo
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from bus_kv.protocol.messages import ReplicaReport
+    from bus_kv.protocol.messages.heartbeat import ReplicaReport
     from bus_kv.protocol.shard_map import Node, Shard, ShardMap
     from coordinator.view import ClusterView, HandOverProgress
 

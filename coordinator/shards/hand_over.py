@@ -8,13 +8,13 @@ members and whose replicas then move to the target's nodes.
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import PreconditionFailed, ShardUnavailable, ShardUnknown
-from bus_kv.protocol.messages import checked_hand_over
+from bus_kv.protocol.messages.base import Ask, Refused, bind
+from bus_kv.protocol.messages.shards import AwaitPart, PartStored, RangesChanged
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, ShardState
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.shard_map import Group, Shard, ShardMap
     from coordinator.view import ClusterView
-
-    Ask: TypeAlias = Callable[[str, dict[str, Any], Callable[[dict[str, Any]], None]], object]
 
 
 # ---- set the target group ----
@@ -287,8 +285,8 @@ class HandOverDriver:
         for member in filter(self._view.is_up, asked):
             number = progress.ordered.number
             if not progress.parts.get(member) and self._claim_send((number, member)):
-                on_reply = partial(self._on_part, progress, member, progress.is_overdue)
-                self._ask(member.node, {"type": "part", "number": number}, on_reply)
+                on_reply = bind(self._on_part, progress, member, progress.is_overdue)
+                self._ask(member.node, AwaitPart(number), on_reply)
 
     def _is_served(self, group: Group) -> bool:
         primary = group.member(group.primary)
@@ -307,23 +305,25 @@ class HandOverDriver:
         if self._claim_send((handed.number, group.epoch, group.id)):
             lose = handed.ranges if group.id == handed.giver else NO_TOKENS
             order = order_of(group, map, lose, handed.ranges - lose, handed)
-            self._ask(group.primary, order, partial(self._on_reply, progress, group))
+            self._ask(group.primary, order, bind(self._on_reply, progress, group))
 
-    def _on_reply(self, progress: HandOverProgress, group: Group, fields: dict[str, Any]) -> None:
+    def _on_reply(self, progress: HandOverProgress, group: Group, reply: RangesChanged | Refused) -> None:
         number, is_gain = progress.ordered.number, group.id == progress.ordered.taker
-        if fields["type"] != "ranges":
+        if isinstance(reply, Refused):
             self._retry_at_ns[number, group.epoch, group.id] = self._now_ns() + REFUSAL_RETRY_NS
             # A node that has restarted may have lost its part.
             for member in group.members if is_gain else ():
                 progress.parts.pop(member, None)
                 self._retry_at_ns.pop((number, member), None)
-        elif progress.is_about(handed := checked_hand_over(fields["handed"])):
-            progress.note_loss(handed, self._now_ns())
+        elif progress.is_about(reply.handed):
+            progress.note_loss(reply.handed, self._now_ns())
             progress.has_giver_replied |= not is_gain
             progress.is_gained |= is_gain
 
-    def _on_part(self, progress: HandOverProgress, member: Member, was_overdue: bool, fields: dict[str, Any]) -> None:
-        if fields["type"] == "part" and progress.is_about(handed := checked_hand_over(fields["handed"])):
+    def _on_part(
+        self, progress: HandOverProgress, member: Member, was_overdue: bool, reply: PartStored | Refused
+    ) -> None:
+        if isinstance(reply, PartStored) and progress.is_about(handed := reply.handed):
             progress.note_loss(handed, self._now_ns())  # only a committed loss makes a part
             progress.parts[member] = handed
         elif was_overdue:

@@ -10,11 +10,13 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count, islice, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from zlib import crc32
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.shards import CountKeys, KeyCount
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, Shard, ShardState, settings_of
 from coordinator.groups.roles import Roles, fittest, is_stopped, preference, replica_counts, unused_ids, with_group
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from bus_kv.knobs import Knobs
+    from bus_kv.protocol.messages.base import Ask
     from bus_kv.protocol.shard_map import DeletedRange, Group, Node, ShardMap
     from coordinator.view import ClusterView
 
@@ -345,12 +348,13 @@ class Deletion:
         is_forced: bool,
         map: ShardMap,
         view: ClusterView,
+        ask: Ask,
         keyspace: str = "",
         group: str = "",
     ) -> None:
         """Count the keys of the shards that `find` returns. `keyspace` and a stopped `group` are deleted too."""
         self._what, self._find, self._is_forced = what, find, is_forced
-        self._view, self._keyspace = view, keyspace
+        self._view, self._ask, self._keyspace = view, ask, keyspace
         self._ranges = map.ranges_of(find(map))
         self._group = group
         self._count(map)
@@ -362,15 +366,14 @@ class Deletion:
         self._counted = self._locations(map)
         ids = {self._group, *[id for location in self._counted for id in location[:2]]}
         self._groups = sorted(ids & map.groups.keys())
-        self._counts: dict[str, dict[str, Any] | None] = {}
+        self._counts: dict[str, KeyCount | Refused] = {}
         for id in self._groups:
-            query = {"type": "count", "group": id, "ranges": [*self._ranges]}
-            self._view.ask(map.groups[id].primary, query, partial(self._counts.__setitem__, id))
+            self._ask(map.groups[id].primary, CountKeys(id, self._ranges), partial(self._counts.__setitem__, id))
 
     @property
     def keys(self) -> int | None:
         """The number of keys, or None unless every group has replied."""
-        counts = [count["keys"] for count in self._counts.values() if count is not None]
+        counts = [count.keys for count in self._counts.values() if isinstance(count, KeyCount)]
         return sum(counts) if len(counts) == len(self._groups) else None
 
     def change(self, map: ShardMap, nonce: Callable[[], str]) -> ShardMap:
@@ -431,7 +434,7 @@ class Deletion:
 
     def _given_up(self, map: ShardMap) -> list[str]:
         """Return the stopped groups that a forced deletion does not wait for."""
-        silent = [id for id, count in self._counts.items() if count is None and id in map.groups]
+        silent = [id for id, count in self._counts.items() if isinstance(count, Refused) and id in map.groups]
         return [id for id in silent if self._is_forced and is_stopped(map.groups[id], self._view)]
 
     def _check(self, shards: list[Shard], map: ShardMap) -> None:

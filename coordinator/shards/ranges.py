@@ -7,13 +7,13 @@ once that is committed (H2). The shard then becomes OK or leaves the map (H6). F
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, checked_hand_over, checked_ranges
+from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX, Refused, bind
+from bus_kv.protocol.messages.shards import ChangeRanges, RangesChanged
 from bus_kv.protocol.ranges import (
     ALL_TOKENS,
     KEYSPACE_NUMBER_MAX,
@@ -21,6 +21,7 @@ from bus_kv.protocol.ranges import (
     NO_TOKENS,
     PREFIX_BYTES,
     Ranges,
+    RangesChange,
     keyspace_in,
     prefix_of,
     token_range,
@@ -71,15 +72,16 @@ class RangeOrders:
             version, due_ns = sent.get(group.id, (0, 0))
             if version != map.map_version or due_ns <= context.now_ns:
                 due_ns = context.now_ns + context.retry_ns
-                on_reply = partial(self._on_reply, group, map)
-                context.ask(group.primary, order_for(group, map), on_reply)
+                on_reply = bind(self._on_reply, group, map)
+                context.calls.ask(group.primary, order_for(group, map), on_reply)
             self._sent[group.id] = map.map_version, due_ns
         return min([due_ns for _, due_ns in self._sent.values()], default=NEVER_NS)
 
-    def _on_reply(self, group: Group, map: ShardMap, reply: dict[str, Any]) -> None:
-        if reply["type"] == "ranges":
-            ranges, handed = reported_ranges(reply["ranges"]), checked_hand_over(reply["handed"])
-            reported_ranges([*handed.ranges])
+    def _on_reply(self, group: Group, map: ShardMap, reply: RangesChanged | Refused) -> None:
+        if isinstance(reply, RangesChanged):
+            ranges, handed = reply.ranges, reply.handed
+            check_reported(ranges)
+            check_reported(handed.ranges)
             if handed.number > map.last_epoch + EPOCHS_AHEAD_MAX:
                 raise MalformedRequest(f"no map can have assigned hand-over {handed.number}")
             confirmed = Confirmed(generation_of(group, map), map.map_version, ranges, handed)
@@ -95,16 +97,15 @@ def waiting_groups(map: ShardMap) -> list[Group]:
     return [group for group in groups if group.state is GroupState.ACTIVE]
 
 
-def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
+def order_for(group: Group, map: ShardMap) -> ChangeRanges:
     """Build the order for a group's creations and deletions."""
     return order_of(group, map, *_to_lose_and_gain(group, map, map.map_version), NO_HAND_OVER)
 
 
-def order_of(group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: HandOver) -> dict[str, Any]:
+def order_of(group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: HandOver) -> ChangeRanges:
     """Build an order. It carries the version of its map, so a log can refuse an outdated one (H2)."""
     assert group.state is GroupState.ACTIVE, "H2: only a serving primary gets orders"
-    change = [map.map_version, [*lose], [*gain], [*handed[:3], [*handed.ranges], handed.epoch]]
-    return {"type": "ranges", "group": group.id, "begun": group.begun, "change": change}
+    return ChangeRanges(group.id, group.begun, RangesChange(map.map_version, lose, gain, handed))
 
 
 def _to_lose_and_gain(group: Group, map: ShardMap, version: int) -> tuple[Ranges, Ranges]:
@@ -132,16 +133,14 @@ def generation_of(group: Group, map: ShardMap) -> tuple[Any, ...]:
     return group.created, group.recovered, group.reconcile, map.lost_epochs
 
 
-def reported_ranges(bounds: list[bytes]) -> Ranges:
+def check_reported(ranges: Ranges) -> None:
     """Validate the ranges in a reply, because they may become shards. Raises MalformedRequest."""
-    ranges = checked_ranges(bounds)
     for start, end in ranges.pairs:
         first, last = keyspace_in(start)[0], keyspace_in(end)[0]
         # A keyspace number has one policy, so a range spans at most two keyspaces.
         is_wide = first < 1 or last > min(first + 1, KEYSPACE_NUMBER_MAX)
         if is_wide or min(len(start), len(end)) < PREFIX_BYTES:
             raise MalformedRequest("no map can have assigned these ranges")
-    return ranges
 
 
 def confirmation_of(group: Group, map: ShardMap, view: ClusterView) -> Confirmed | None:

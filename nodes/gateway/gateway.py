@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from bus_kv.core.machine import Calls
-    from bus_kv.protocol.messages import Heartbeat
+    from bus_kv.protocol.messages.heartbeat import Heartbeat
     from bus_kv.protocol.requests import ShardRequest
     from bus_kv.protocol.shard_map import Stretch
     from bus_kv.routing.pending import Columns, Lane

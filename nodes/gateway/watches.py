@@ -9,15 +9,16 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from msgspec import to_builtins
+from msgspec import structs, to_builtins
 
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, CursorTooOld, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import encode_body
+from bus_kv.protocol.messages.base import Refused, bind
+from bus_kv.protocol.messages.watch import AwaitChange, KeyChanges, ReadChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.shard_map import NodeState, ShardState, changed_records
 from bus_kv.protocol.watch import (
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from bus_kv.protocol.watch import ChangesRequest
     from nodes.context import Context
     from nodes.groups.requests import Requests
-    from nodes.groups.transport import Transport
     from nodes.kv.request import ReplyTo
 
 REPLY_NS = 1_000_000
@@ -115,8 +115,8 @@ class _Wait:
 class Watches:
     is_busy = False
 
-    def __init__(self, node: Context, requests: Requests, transport: Transport) -> None:
-        self._node, self._requests, self._transport = node, requests, transport
+    def __init__(self, node: Context, requests: Requests) -> None:
+        self._node, self._requests = node, requests
         self.feeds = Feeds(node)
         self._polls: dict[ChangesRequest, _Poll] = {}
         self.due: dict[_Poll, None] = {}
@@ -199,13 +199,13 @@ class Watches:
         )
         is_for_primary = segments[0].point is None or failures % 2 == 1
         poll.node = member = self._member(group, is_for_primary, poll.id + failures // 2)
-        on_answer = partial(self._on_answer, poll, read, member)
+        on_answer = bind(self._on_answer, poll, read, member)
         if member == node.config.id:
             self.timers.start(poll.id, poll.give_up_ns, poll)
             return self.feeds.read(read, lambda result: on_answer(as_message(result)))
         timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
         self.timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
-        return self._transport.request(member, {"type": "changes", "read": _to_wire(read)}, on_answer)
+        return node.calls.ask(member, ReadChanges(read), on_answer)
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
         """Choose the member to read from: this node, or else a backup, so that the primary has time for writers."""
@@ -221,25 +221,25 @@ class Watches:
         ]
         return backups[turn % len(backups)] if backups else group.primary
 
-    def _on_answer(self, poll: _Poll, read: Read, member: str, answer: dict[str, Any]) -> None:
+    def _on_answer(self, poll: _Poll, read: Read, member: str, answer: KeyChanges | Refused) -> None:
         """Take a member's answer. A late one is as good as any, so a slow disk does not stop the watch."""
         if poll.read != read or not poll.legs:
             return None
-        if answer["type"] != "changes" or not _is_answer_to(read, answer["segments"]):
-            is_awaited = poll.node == member
-            return self._fail(poll, answer.get("reason", "")) if is_awaited else None
+        if isinstance(answer, Refused) or not _is_answer_to(read, answer.segments):
+            reason = answer.reason if isinstance(answer, Refused) else ""
+            return self._fail(poll, reason) if poll.node == member else None
         poll.read, poll.node = None, ""
         del poll.failures[poll.legs.pop(0).name]
-        poll.cursor = poll.cursor.replaced(answer["segments"])
-        if "lost" in answer:
-            since = {"since": answer["since"]} if "since" in answer else {}
-            return self._reply(poll, _too_old(answer["lost"], poll.cursor, **since))
-        if read.values and read.segments[0].point is None and not answer["changes"]:
-            answer = {**answer, "lag_ms": 1}  # an empty page does not mean that nothing has changed
-        if answer["changes"] or answer["lag_ms"]:
+        poll.cursor = poll.cursor.replaced(answer.segments)
+        if answer.lost:
+            since = {} if answer.since is None else {"since": answer.since}
+            return self._reply(poll, _too_old(answer.lost, poll.cursor, **since))
+        if read.values and read.segments[0].point is None and not answer.changes:
+            answer = structs.replace(answer, lag_ms=1)  # an empty page does not mean that nothing has changed
+        if answer.changes or answer.lag_ms:
             poll.cursor = replace(poll.cursor, turn=self._next_turn(poll))
             return self._reply(poll, answer)
-        poll.swept.append((read.group, member, answer["segments"]))
+        poll.swept.append((read.group, member, answer.segments))
         return self._read_next(poll)
 
     def _next_turn(self, poll: _Poll) -> int:
@@ -267,7 +267,7 @@ class Watches:
         """Wait for a change after a sweep that found none, or reply if the time is over."""
         node, request = self._node, poll.request
         if request.cursor is None or node.now_ns >= poll.until_ns:
-            return self._reply(poll, {"changes": [], "lag_ms": 0})
+            return self._reply(poll, KeyChanges([], [], 0))
         poll.give_up_ns = 0
         until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
         self.timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
@@ -279,18 +279,18 @@ class Watches:
                 continue
             self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, segments)])
             wait = Wait(*name, after, until_ns - node.now_ns)
-            on_woken = partial(self._on_woken, name, shared)
+            on_woken = bind(self._on_woken, name, shared)
             if member == node.config.id:
                 self.feeds.wait(wait, on_woken)
             else:
-                self._transport.request(member, {"type": "wait", "wait": _to_wire(wait)}, on_woken)
+                node.calls.ask(member, AwaitChange(wait), on_woken)
         return None
 
-    def _on_woken(self, name: tuple[Any, ...], shared: _Wait, reply: dict[str, Any]) -> None:
+    def _on_woken(self, name: tuple[Any, ...], shared: _Wait, reply: Woken | Refused) -> None:
         """Skip the positions without changes. Under load they would leave the buffer before the next sweep."""
         if self._waits.get(name) is shared:
             del self._waits[name]
-        quiet = reply.get("quiet", shared.after)
+        quiet = reply.quiet if isinstance(reply, Woken) else shared.after
         for poll, segments in shared.polls:
             # Only a poll that still waits since the same sweep is at these segments.
             if poll.clients and not poll.give_up_ns and any(s is segments for *_, s in poll.swept):
@@ -351,7 +351,7 @@ class Watches:
 
     # ---- the reply ----
 
-    def _reply(self, poll: _Poll, answer: dict[str, Any] | BusKVError) -> None:
+    def _reply(self, poll: _Poll, answer: KeyChanges | BusKVError) -> None:
         """Send the same reply to all clients of the poll. It is encoded once per codec."""
         clients, poll.clients, poll.legs = poll.clients, [], []
         self._clients -= len(clients)
@@ -365,17 +365,21 @@ class Watches:
                 bodies[client.codec] = self._encode(poll, answer, client.codec)
             self._requests.send(client, bodies[client.codec])
 
-    def _encode(self, poll: _Poll, answer: dict[str, Any] | BusKVError, codec: Codec) -> bytes | BusKVError:
+    def _encode(self, poll: _Poll, answer: KeyChanges | BusKVError, codec: Codec) -> bytes | BusKVError:
         """Encode as many changes as fit into a message, but at least one. JSON may inflate a value sixfold."""
         if isinstance(answer, BusKVError):
             return answer
-        changes, cursor, lag_ms = answer["changes"], poll.cursor, answer["lag_ms"]
+        changes, cursor, lag_ms = answer.changes, poll.cursor, answer.lag_ms
         for change in changes if poll.request.details else ():
-            shard = self._node.map.shard_of(poll.request.keyspace, change["key"])
-            change.setdefault("details", {})["shard"] = shard and shard.id
+            shard = self._node.map.shard_of(poll.request.keyspace, change.key)
+            change.details = {**(change.details or {}), "shard": shard.id if shard else None}
         while True:
             is_current = all(segment.point is not None for segment in cursor.segments)
-            reply = {"changes": changes, "cursor": cursor.encode(), "current": is_current}
+            reply = {
+                "changes": to_builtins(changes, builtin_types=(bytes,)),
+                "cursor": cursor.encode(),
+                "current": is_current,
+            }
             if poll.request.cursor in (None, FROM_BEGINNING):
                 reply["from"] = poll.given.encode()
             reply["lag_ms"] = lag_ms
@@ -383,10 +387,10 @@ class Watches:
             if len(body) <= self._node.sizes.message:
                 return body
             if len(changes) <= 1:
-                name = repr(changes[0]["key"][:40])[1:] if changes else "the reply"
+                name = repr(changes[0].key[:40])[1:] if changes else "the reply"
                 return self._requests.slices.offer(codec, reply, name, cursor=reply["cursor"])
             changes, lag_ms = changes[: len(changes) // 2], max(lag_ms, 1)
-            cursor = poll.given.up_to(poll.cursor, changes[-1]["key"], changes[-1]["version"])
+            cursor = poll.given.up_to(poll.cursor, changes[-1].key, changes[-1].version)
 
 
 def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
@@ -443,10 +447,6 @@ def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
     """Return whether the segments cover the tokens of the read. Only those after a page may lack a point."""
     tokens, asked = [joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)]
     return tokens == asked and segments[0].point is not None
-
-
-def _to_wire(message: Read | Wait) -> Any:
-    return to_builtins(message, builtin_types=(bytes,))
 
 
 def _too_old(reason: str, cursor: Cursor, **detail: Any) -> BusKVError:

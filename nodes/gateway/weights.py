@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.machine import Calls
-    from bus_kv.protocol.messages import Heartbeat
+    from bus_kv.protocol.messages.heartbeat import Heartbeat
     from nodes.context import Context
 
 SCOPED = ".>"

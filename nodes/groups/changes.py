@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.watch import Segment, cut, watched_tokens
@@ -16,15 +18,14 @@ from nodes.kv.changes import FOREIGN, RECREATED, checked_points, lost_changes, p
 from nodes.kv.ownership import outside
 from nodes.kv.recent import Keys
 from nodes.kv.request import Request
-from nodes.replication.local_log import refusal
 
 if TYPE_CHECKING:
     from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.messages.base import Reply
     from bus_kv.protocol.watch import Point, Read, Wait
     from nodes.context import Context
     from nodes.kv.changes import Respond
     from nodes.replica import Replica
-    from nodes.replication.local_log import Reply
 
 STALE_KEEPALIVES = 4
 """A replica that has not been up to date for this many idle keepalive intervals refuses reads. It may be cut off."""
@@ -36,7 +37,7 @@ class _Waiter:
     quiet: Version
     """The position up to which its keys have not changed."""
     deadline_ns: int
-    reply: Reply
+    reply: Reply[Woken]
 
 
 @dataclass(slots=True)
@@ -69,16 +70,15 @@ class Feeds:
 
     # ---- reads ----
 
-    def on_read(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_read(self, read: Read, reply: Reply[KeyChanges]) -> None:
         """Answer another node's read. Raises MalformedRequest."""
-        read: Read = fields["read"]
         bounds = [bound for start, end, _ in read.segments for bound in (start, end)]
         if len(bounds[0]) < PREFIX_BYTES or bounds[0][0] == 0xFF or bounds != sorted(bounds):
             raise MalformedRequest("the segments are not ascending tokens")
         self.read(read, lambda result: reply(as_message(result)))
 
     def read(self, read: Read, respond: Respond) -> None:
-        """Reply with the next changes, a page of values or the position. See `Changes.read` for the fields."""
+        """Reply with the next changes, a page of values or the position."""
         replica, points = self._up_to_date(read.group), points_of(read.segments)
         if replica is None:
             return respond(NotPrimary(f"this node is not up to date in group {read.group}"))
@@ -91,10 +91,10 @@ class Feeds:
             return replica.changes.read(read, partial(self._on_changes, replica, read, respond))
         return self._read_primary(replica, read, respond)
 
-    def _on_changes(self, replica: Replica, read: Read, respond: Respond, result: dict[str, Any] | BusKVError) -> None:
+    def _on_changes(self, replica: Replica, read: Read, respond: Respond, result: KeyChanges | BusKVError) -> None:
         if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
             return respond(NotPrimary(f"this node has left group {replica.id}"))
-        if isinstance(result, dict) and "lost" in result and "since" not in result:
+        if isinstance(result, KeyChanges) and result.lost and result.since is None:
             # A replica that lags behind a loss does not know the positions of later owners.
             return self._read_primary(replica, read, respond)
         return respond(result)
@@ -113,7 +113,7 @@ class Feeds:
             return _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
         now: Point = (*log.tail.base, replica.store.ranges.committed_version)
         segments = [Segment(start, end, now) for start, end, _ in read.segments]
-        result: dict[str, Any] | BusKVError = {"changes": [], "segments": segments, "lag_ms": 0}
+        result: KeyChanges | BusKVError = KeyChanges([], segments, 0)
         if points := points_of(read.segments):
             # A range that was created again may be in a group with a lower epoch.
             checked, reason = checked_points(read, replica.store.flusher.end)
@@ -124,18 +124,18 @@ class Feeds:
 
     # ---- waiting ----
 
-    def on_wait(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_wait(self, wait: Wait, reply: Reply[Woken]) -> None:
         """Let another node wait. Raises MalformedRequest."""
-        if fields["wait"].prefix[0] == 0xFF:
+        if wait.prefix[0] == 0xFF:
             raise MalformedRequest("no keyspace has this prefix")
-        self.wait(fields["wait"], reply)
+        self.wait(wait, reply)
 
-    def wait(self, wait: Wait, reply: Reply) -> None:
+    def wait(self, wait: Wait, reply: Reply[Woken]) -> None:
         """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
         node, replica, waiting = (self._node, self._up_to_date(wait.group), self.waiting.get(wait.group))
         is_replaced = waiting is not None and waiting.replica is not replica
         if replica is None or is_replaced or self.waiting_count >= node.knobs.calls_max:
-            return reply({"type": "woken", "quiet": wait.after})
+            return reply(Woken(wait.after))
         self._watch(replica)
         waiting = self.waiting.setdefault(wait.group, _Waiters(replica, wait.after))
         deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
@@ -175,7 +175,7 @@ class Feeds:
                 del self.waiting[group]
         self.waiting_count -= len(woken)
         for waiter in woken:
-            waiter.reply({"type": "woken", "quiet": waiter.quiet})
+            waiter.reply(Woken(waiter.quiet))
 
 
 def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
@@ -186,9 +186,18 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
             return respond(page)
         has_more = page["next"] is not None and page["next"] < tokens[1]
         done, *rest = cut(read.segments[:1], [page["next"]] if has_more else [])
-        values = [{"op": "put", **item, "key": key_in(item["key"])} for item in page["items"]]
+        values = [
+            KeyChange(
+                op="put",
+                key=key_in(i["key"]),
+                value=i.get("value"),
+                version=i["version"],
+                expires_at=i.get("expires_at"),
+            )
+            for i in page["items"]
+        ]
         segments = [done._replace(point=request.read_at), *rest]
-        return respond({"changes": values, "segments": segments, "lag_ms": 0})
+        return respond(KeyChanges(values, segments, 0))
 
     scan = ScanRequest("", "quorum", *tokens, read.limit, keys_only=read.keys_only)
     if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):
@@ -198,6 +207,6 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
     replica.submit(request)
 
 
-def as_message(result: dict[str, Any] | BusKVError) -> dict[str, Any]:
+def as_message(result: KeyChanges | BusKVError) -> KeyChanges | Refused:
     """Return the result of a read as a reply between nodes."""
-    return refusal(result.message) if isinstance(result, BusKVError) else {"type": "changes", **result}
+    return Refused(result.message) if isinstance(result, BusKVError) else result

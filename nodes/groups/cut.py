@@ -6,18 +6,20 @@ A pause is a lease. It ends by itself if the coordinator's next step does not ar
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
 from nodes.context import TimedComponent
 from nodes.kv.locks import is_commit
-from nodes.replication.local_log import NOT_PRIMARY, refusal
+from nodes.replication.local_log import NOT_PRIMARY
 
 if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
+    from bus_kv.protocol.messages.base import Reply
     from nodes.context import Context
     from nodes.replica import Replica
-    from nodes.replication.local_log import Reply
 
 POLL_NS = 2 * MILLISECOND_NS
 """Interval at which a primary checks whether its commits are settled."""
@@ -30,7 +32,7 @@ class _Pause:
     replica: Replica
     ranges_version: int
     until_ns: int
-    on_drained: Reply | None
+    on_drained: Reply[Drained] | None
     """The reply to `drain`, until it is sent."""
     point: tuple[int, int, int] | None = None
     """The end of the log when the writes stopped."""
@@ -44,14 +46,14 @@ class Pauses(TimedComponent):
         # A write may wait for two leases, and still has time to commit.
         self._lease_ns = node.answer_within_ns // 3
 
-    def on_drain(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_drain(self, request: Drain, reply: Reply[Drained]) -> None:
         """Hold back the commits of transactions over several groups. Reply when all earlier ones are settled (B2)."""
-        group = fields["group"]
+        group = request.group
         if group in self._pauses:
             self._end(group)  # its cut has failed, or its coordinator has died
         replica = self._node.replicas.use_primary(group)
         if replica is None:
-            return reply(refusal(NOT_PRIMARY))
+            return reply(Refused(NOT_PRIMARY))
         self._count += 1
         name, version = (replica.log.group.epoch, self._count), replica.store.ranges.version
         until_ns = self._node.now_ns + self._lease_ns
@@ -59,40 +61,34 @@ class Pauses(TimedComponent):
         replica.store.hold_back(is_commit)
         return self._check(group)
 
-    def on_stop(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_stop(self, request: Stop, reply: Reply[Stopped]) -> None:
         """Hold back all writes. The end of the log is the group's position in the cut."""
-        pause = self._unbroken(fields)
+        pause = self._unbroken(request)
         if pause is None or pause.on_drained is not None:
-            return reply(refusal("its pause has ended early"))
+            return reply(Refused("its pause has ended early"))
         if pause.point is None:
             pause.point = (*pause.replica.log.last, pause.ranges_version)
             pause.until_ns = self._node.now_ns + self._lease_ns
             pause.replica.store.hold_back(lambda batch: not batch.is_read)
-            self.timers.start(fields["group"], pause.until_ns)
-        return reply({"type": "stop"})
+            self.timers.start(request.group, pause.until_ns)
+        return reply(Stopped())
 
-    def on_resume(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_resume(self, request: Resume, reply: Reply[Resumed]) -> None:
         """Let the writes continue. Report the position if no write, here or at a newer primary, has passed it (B1)."""
-        pause, node = self._unbroken(fields), self._node
+        pause, node = self._unbroken(request), self._node
         if pause is None:
-            return reply(refusal("its pause has ended early"))
+            return reply(Refused("its pause has ended early"))
         log, point = pause.replica.log, pause.point
-        result = {
-            "type": "resume",
-            "point": point,
-            "ranges": [*pause.replica.store.ranges.end],
-            "map_version": node.map.map_version,
-        }
-
-        def on_confirmed(error: BusKVError | None) -> None:
-            reply(result if error is None else refusal(error.message.partition(";")[0]))
-
         if point is None:
-            reply(refusal("it has not stopped"))
+            reply(Refused("it has not stopped"))
         else:
-            deadline_ns = node.now_ns + node.answer_within_ns
-            log.reply_when_confirmed("quorum", deadline_ns, on_confirmed, None, point[1])
-        return self._end(fields["group"])
+            resumed = Resumed(point, pause.replica.store.ranges.end, node.map.map_version)
+
+            def on_confirmed(error: BusKVError | None) -> None:
+                reply(resumed if error is None else Refused(error.message.partition(";")[0]))
+
+            log.reply_when_confirmed("quorum", node.now_ns + node.answer_within_ns, on_confirmed, None, point[1])
+        return self._end(request.group)
 
     def on_deadline(self, now_ns: int) -> None:
         for group in self.timers.pop_due(now_ns):
@@ -104,12 +100,12 @@ class Pauses(TimedComponent):
             return self._end(group)
         if pause.on_drained is not None and not pause.replica.store.locks.end.decisions:
             reply, pause.on_drained = pause.on_drained, None
-            reply({"type": "drain", "pause": pause.name})
+            reply(Drained(pause.name))
         return self.timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
 
-    def _unbroken(self, fields: dict[str, Any]) -> _Pause | None:
-        pause = self._pauses.get(fields["group"])
-        return pause if pause and pause.name == fields["pause"] and self._is_intact(pause) else None
+    def _unbroken(self, request: Stop | Resume) -> _Pause | None:
+        pause = self._pauses.get(request.group)
+        return pause if pause and pause.name == request.pause and self._is_intact(pause) else None
 
     def _is_intact(self, pause: _Pause) -> bool:
         """Return whether the replica has been the primary, with the same ranges, since the pause began."""
@@ -124,6 +120,6 @@ class Pauses(TimedComponent):
         pause = self._pauses.pop(group)
         self.timers.stop(group)
         if pause.on_drained is not None:
-            pause.on_drained(refusal("a committed transaction is not settled yet"))
+            pause.on_drained(Refused("a committed transaction is not settled yet"))
         if self._node.replicas.try_use(group) is pause.replica:
             pause.replica.store.hold_back(None)

@@ -21,19 +21,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.shard_map import GroupState, Member, group_to_document
-from nodes.replication.local_log import LEADING, Status, refusal
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.failover import Open, Opened, Seal, Sealed
+from bus_kv.protocol.shard_map import GroupState, Member
+from nodes.replication.local_log import LEADING, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from bus_kv.protocol.messages.base import Reply
     from bus_kv.protocol.shard_map import Group
     from nodes.context import Context
     from nodes.groups.membership import Membership
-    from nodes.replication.local_log import Reply
     from nodes.replication.log import ReplicatedLog
 
 MESSAGE_DELAY_MS_MAX = 500
@@ -52,7 +54,7 @@ class _Opening:
     """The coordinator's time minus this node's time when the request arrived."""
     is_time_agreed: bool
     """Whether a majority of clocks agrees with the coordinator's time."""
-    reply: Reply
+    reply: Reply[Opened]
 
 
 class Takeover:
@@ -61,25 +63,23 @@ class Takeover:
 
     # ---- seal ----
 
-    def on_seal(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_seal(self, seal: Seal, reply: Reply[Sealed]) -> None:
         """Promise the attempt, and report the end of the log once the promise is durable (R1)."""
-        group: Group = fields["record"]
+        group = seal.record
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
-        if log is None or fields["incarnation"] != log.incarnation:
-            return reply(refusal(NO_REPLICA))
+        if log is None or seal.incarnation != log.incarnation:
+            return reply(Refused(NO_REPLICA))
         if attempt == log.promised and group.epoch == log.opened_epoch:
             return None  # a late duplicate must not undo the opening
         if not log.may_promise(*attempt):
-            return reply(refusal(SUPERSEDED, promised=log.promised))
+            return reply(Refused(SUPERSEDED, promised=log.promised))
         if self._has_map_lost_data(group, log):
-            known = group_to_document(self._node.map.groups.get(group.id, log.group))
-            return reply(refusal("the map lacks an epoch that this replica knows", known_record=known))
+            known = self._node.map.groups.get(group.id, log.group)
+            return reply(Refused("the map lacks an epoch that this replica knows", known_record=known))
         if attempt != log.promised:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
-        report = log.message("sealed", last=log.last)
-        if rest_ms := log.lease.rest_ms(self._node.now_ns):
-            report["lease_rest_ms"] = rest_ms
+        report = Sealed(group.id, *attempt, log.last, log.lease.rest_ms(self._node.now_ns))
         return self._node.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:
@@ -104,39 +104,38 @@ class Takeover:
 
     # ---- catch up and open ----
 
-    def on_open(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_open(self, request: Open, reply: Reply[Opened]) -> None:
         """Catch up with the newest sealed log, then open the epoch as its primary."""
-        group: Group = fields["record"]
+        group = request.record
         if self._node.own not in group.members:
-            return reply(refusal(NO_REPLICA))
+            return reply(Refused(NO_REPLICA))
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None:  # only the first epoch of a group may start without a log (R8)
             if group.last_active is not None:
-                return reply(refusal("this node does not have the log of the group"))
+                return reply(Refused("this node does not have the log of the group"))
             if group.id in self._node.replicas:
                 self._node.fetch_map()  # the stored map triggers the deletion of the old replica
             if not self._membership.may_create(group):
-                return reply(refusal("a deleted group with this id must be removed first"))
+                return reply(Refused("a deleted group with this id must be removed first"))
             log = self._membership.new_replica(group).log
 
         if attempt == log.promised and log.status in LEADING:  # a duplicate
-            return reply(log.message("opened")) if log.opening_has_quorum else None
+            return reply(Opened(group.id, *attempt)) if log.opening_has_quorum else None
         was_opened = group.epoch <= max(log.opened_epoch, log.last[0])  # R7
         if was_opened or not log.may_promise(*attempt):
-            return reply(refusal(SUPERSEDED, promised=log.promised))
+            return reply(Refused(SUPERSEDED, promised=log.promised))
         if attempt != log.promised:
             log.promise(*attempt)
 
         now_ms = self._node.now_ns // MILLISECOND_NS
-        time_ms, is_time_agreed = fields.get("time", (now_ms, False))
+        time_ms, is_time_agreed = request.time or (now_ms, False)
         opening = _Opening(log, group, time_ms - now_ms, is_time_agreed, reply)
-        newest_end = fields["best"]
-        if log.last >= newest_end:
+        if log.last >= request.best:
             return self._on_caught_up(opening)
-        gap = refusal("the newest log starts after the end of this one", log_gap=[*attempt])
+        gap = Refused("the newest log starts after the end of this one", log_gap=attempt)
         return log.catch_up.start(
-            Member(*fields["source"]),
-            goal=newest_end,
+            Member(*request.source),
+            goal=request.best,
             on_reached=partial(self._on_caught_up, opening),
             on_failed=partial(reply, gap),
         )
@@ -152,7 +151,7 @@ class Takeover:
     def _on_opened(self, opening: _Opening) -> None:
         """Report that the opening entry is durable on W members."""
         assert opening.log.opening_has_quorum
-        opening.reply(opening.log.message("opened"))
+        opening.reply(Opened(opening.group.id, *opening.log.promised))
         self._send_heartbeat()
         if known := self._node.map.groups.get(opening.group.id):
             self.take_role(known)
@@ -169,10 +168,10 @@ class Takeover:
 
     # ---- activate ----
 
-    def on_active(self, fields: dict[str, Any], _reply: Reply) -> None:
+    def on_active(self, record: Group) -> None:
         """Handle an ACTIVE record that the coordinator has resent, because this node missed the map change."""
-        if fields["record"].id in self._node.replicas:
-            self.take_role(fields["record"])
+        if record.id in self._node.replicas:
+            self.take_role(record)
         self._node.fetch_map()
 
     def take_roles(self, groups: Iterable[Group]) -> None:

@@ -9,30 +9,31 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import Drop, Failed, SaveRecords
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import ABORT, Batch
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.messages import RangesChange, checked_change
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, RangesChange, checked_change
 from bus_kv.protocol.shard_map import GroupState
 from nodes.context import TimedComponent
 from nodes.kv.ownership import outside, part_gained_by
-from nodes.replication.local_log import NOT_PRIMARY, refusal
+from nodes.replication.local_log import NOT_PRIMARY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from bus_kv.core.disk import EntryRow, Mark
     from bus_kv.errors import BusKVError
+    from bus_kv.protocol.messages.base import Reply
     from bus_kv.protocol.ranges import HandOver, Ranges
     from bus_kv.protocol.shard_map import Group, ShardMap
     from nodes.context import Context
     from nodes.replica import Replica
-    from nodes.replication.local_log import Reply
 
 POLL_NS = 5 * MILLISECOND_NS
 """Interval at which a giver checks whether the transactions in a range are settled."""
@@ -52,14 +53,14 @@ class _Order:
     begun: int
     """`Group.begun`, which distinguishes groups with the same id."""
     change: RangesChange
-    reply: Reply
+    reply: Reply[RangesChanged]
 
     def finish(self, replica: Replica, failure: BusKVError | None) -> None:
         """Reply with the group's ranges, or with the failure."""
         if failure is not None:
-            return self.reply(refusal(failure.message))
-        owned = {"ranges": [*replica.store.ranges.committed], "handed": replica.store.ranges.handed}
-        return self.reply({"type": "ranges", "version": self.change.version, **owned})
+            return self.reply(Refused(failure.message))
+        owned = replica.store.ranges
+        return self.reply(RangesChanged(self.change.version, owned.committed, owned.handed))
 
 
 @dataclass(slots=True)
@@ -82,7 +83,7 @@ class HandOvers(TimedComponent):
         self._losses: dict[str, _PendingLoss] = {}
         self._keep_open_until_ns = 0
         """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
-        self.part_requests: list[tuple[int, int, Reply]] = []
+        self.part_requests: list[tuple[int, int, Reply[PartStored]]] = []
         """(hand-over number, deadline, reply)."""
         self._is_saved: dict[tuple[str, int], bool] = {}
         """(group, epoch) -> whether the records of a recovered replica are in files; False while they are written."""
@@ -105,10 +106,10 @@ class HandOvers(TimedComponent):
 
     # ---- orders ----
 
-    def on_order(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_order(self, request: ChangeRanges, reply: Reply[RangesChanged]) -> None:
         """Log a change of ranges. Orders may arrive late, twice and from several coordinators (H2)."""
-        change = checked_change(fields["change"])
-        order = _Order(fields["group"], fields["begun"], change, reply)
+        change = checked_change(request.change)
+        order = _Order(request.group, request.begun, change, reply)
         replica = self._admit(order)
         if replica is None:
             return
@@ -126,18 +127,18 @@ class HandOvers(TimedComponent):
         """Return the replica if it can log the order now. Otherwise reply to the order."""
         change, replica = order.change, self._node.replicas.use_primary(order.group)
         if replica is None or replica.log.group.begun != order.begun:
-            order.reply(refusal(NOT_PRIMARY))
+            order.reply(Refused(NOT_PRIMARY))
         elif change.version < replica.store.ranges.version:
-            order.reply(refusal("the log follows a newer map"))
+            order.reply(Refused("the log follows a newer map"))
         elif change.version > self._node.map.map_version:
             self._node.fetch_map()  # logging a forged version would block all later orders
-            order.reply(refusal("this node has an older map"))
+            order.reply(Refused("this node has an older map"))
         elif 0 < change.hand_over.number <= replica.store.ranges.last_number:  # already logged
             replica.when_changed(partial(order.finish, replica))
         elif not self._repair_recovered(replica, change):
-            order.reply(refusal("the records of a recovered replica are being saved"))
+            order.reply(Refused("the records of a recovered replica are being saved"))
         elif obstacle := self._obstacle_to(change, replica):
-            order.reply(refusal(obstacle))
+            order.reply(Refused(obstacle))
         else:
             return replica
         return None
@@ -190,7 +191,7 @@ class HandOvers(TimedComponent):
         del self._losses[loss.replica.id]
         for order in loss.orders:
             if is_held:
-                order.reply(refusal("transactions in the range are not settled"))
+                order.reply(Refused("transactions in the range are not settled"))
             elif replica := self._admit(order):  # role and log may have changed during the wait
                 handed = loss.handed._replace(epoch=replica.log.epoch)
                 change = order.change._replace(hand_over=handed) if handed.number else order.change
@@ -207,10 +208,10 @@ class HandOvers(TimedComponent):
 
     # ---- the taker ----
 
-    def on_part_request(self, fields: dict[str, Any], reply: Reply) -> None:
+    def on_part_request(self, request: AwaitPart, reply: Reply[PartStored]) -> None:
         """Queue a request that `end_turn` replies to once this node has the part (H4)."""
         if len(self.part_requests) < WAITING_MAX:
-            self.part_requests.append((fields["number"], self._node.now_ns + PART_WAIT_NS, reply))
+            self.part_requests.append((request.number, self._node.now_ns + PART_WAIT_NS, reply))
 
     def end_turn(self) -> None:
         node = self._node
@@ -224,9 +225,9 @@ class HandOvers(TimedComponent):
         requests, self.part_requests = self.part_requests, []
         for number, deadline_ns, reply in requests:
             if number in arrived:
-                reply({"type": "part", "handed": arrived[number]})
+                reply(PartStored(arrived[number]))
             elif deadline_ns <= node.now_ns:
-                reply(refusal(NO_PART))
+                reply(Refused(NO_PART))
             else:
                 self.part_requests.append((number, deadline_ns, reply))
                 self.timers.start_once("wake", deadline_ns)

@@ -19,10 +19,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from bus_kv.core.disk import DiskQuery, Drop, Failed, Load, Mark, Result, SaveRecords
 from bus_kv.core.machine import Note, Publish
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_from_document
 from nodes.context import TimedComponent
 from nodes.groups.snapshot import Snapshots
@@ -47,7 +48,7 @@ class Membership(TimedComponent):
     ) -> None:
         super().__init__(node)
         self._transport, self._subscriptions, self._send_heartbeat = transport, subscriptions, beat
-        self.snapshots = Snapshots(node, transport, self.replace)
+        self.snapshots = Snapshots(node, self.replace)
         self._deleting: set[str] = set()
 
     # ---- creation ----
@@ -92,9 +93,9 @@ class Membership(TimedComponent):
             query_disk=query_disk,
             clock=partial(getattr, node, "now_ns"),  # unlike a lambda, this costs no Python call
             send=transport.send,
-            request=lambda to, fields, on_reply: transport.request(to, fields, partial(resume, on_reply)),
+            request=lambda to, request, on_reply: node.calls.ask(to, request, partial(resume, on_reply)),
             start_snapshot=partial(self.snapshots.start, group.id),
-            announce=lambda event: node.add_effect(Publish(subject, encode_json(event))),
+            announce=lambda event: node.add_effect(Publish(subject, msgspec.json.encode(event))),
             trace=trace,
         )
         recovered = replace(recovered or Recovered(), parts=node.parts)

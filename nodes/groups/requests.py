@@ -60,9 +60,16 @@ from bus_kv.protocol.codec import (
     shaped,
 )
 from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
-from bus_kv.protocol.messages import failure_headers
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
-from bus_kv.protocol.replies import BatchResults, ColumnarReply, GroupReply, OperationOutcome, VerbReply, result_of
+from bus_kv.protocol.replies import (
+    BatchResults,
+    ColumnarReply,
+    GroupReply,
+    OperationOutcome,
+    VerbReply,
+    failure_headers,
+    result_of,
+)
 from bus_kv.protocol.requests import (
     HistoryRequest,
     ImportRequest,

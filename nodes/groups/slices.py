@@ -11,9 +11,9 @@ from base64 import b64encode
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, ValueTooLarge
 from bus_kv.protocol.codec import Codec, encode_body
+from bus_kv.protocol.messages.base import FetchPiece, Piece, Refused
 from bus_kv.protocol.requests import SliceRequest
 
 if TYPE_CHECKING:
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 class Slices:
     def __init__(self, node: Context, transport: Transport) -> None:
         self._node, self._transport = node, transport
-        self.timers: Timers[Respond] = Timers()
-        """The requests for a slice that another node has."""
-        self._last_id = 0
 
     def offer(self, codec: Codec, reply: Mapping[str, object], what: str, **detail: Any) -> bytes | ValueTooLarge:
         """Encode a reply that was too large, if it fits with its values in base64. Otherwise offer its first slice."""
@@ -48,33 +45,22 @@ class Slices:
         """Reply with a slice and the name of the next, from this node or from the one that has the reply."""
         node = self._node
 
-        def on_piece(reply: dict[str, Any]) -> None:
-            piece = reply.get("piece")
-            if not piece:
+        def on_piece(reply: Piece | Refused) -> None:
+            if isinstance(reply, Refused):
+                return respond(_lost("its node does not answer"))
+            if not (piece := reply.piece):
                 return respond(_lost("it has expired, or its node has restarted"))
             data = piece[: node.sizes.entry // 4 * 3] if codec is Codec.JSON else piece
             rest = replace(request, start=request.start + len(data))
             fields = {"data_b64": b64encode(data).decode()} if codec is Codec.JSON else {"data": data}
             return respond({**fields, "slice": rest.name if rest.start < rest.size else None})
 
-        wanted = {"type": "piece", "number": request.number, "from": request.start}
+        wanted = FetchPiece(request.number, request.start)
         if request.node == node.config.id:
-            return self._transport.on_piece_wanted(wanted, on_piece)
-        if len(self.timers) >= node.knobs.calls_max:
+            return on_piece(self._transport.piece(wanted))
+        if len(node.calls.timers) >= node.knobs.calls_max:
             return respond(Overloaded("this node has too many slices in progress; send it again"))
-        id = self._last_id = self._last_id + 1
-        self.timers.start(id, node.now_ns + node.answer_within_ns, respond)
-        return self._transport.request(
-            request.node, wanted, lambda reply: on_piece(reply) if self.timers.stop(id) else None
-        )
-
-    @property
-    def is_busy(self) -> bool:
-        return len(self.timers) > 0
-
-    def on_deadline(self, now_ns: int) -> None:
-        for respond in self.timers.pop_due(now_ns):
-            respond(_lost("its node does not answer"))
+        return node.calls.call(request.node, wanted, on_piece, node.answer_within_ns)
 
 
 def _lost(reason: str) -> BusKVError:

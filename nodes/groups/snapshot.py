@@ -20,22 +20,25 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
+from msgspec import structs
+
 from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, Mark, SnapshotRead, StateChunk, mark_of
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.messages import checked_ranges
+from bus_kv.protocol.messages.base import Refused, bind
+from bus_kv.protocol.messages.replication import Trimmed
+from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, WireMark
 from bus_kv.protocol.ranges import is_part
 from nodes.context import TimedComponent
 from nodes.memory import Budget
-from nodes.replication.local_log import NOT_PRIMARY, refusal
+from nodes.replication.local_log import NOT_PRIMARY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from bus_kv.protocol.messages.base import Reply
     from bus_kv.protocol.shard_map import Member
     from nodes.context import Context
-    from nodes.groups.transport import Transport
     from nodes.replica import Replica
-    from nodes.replication.local_log import Reply
 
     Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
     """`Membership.replace`."""
@@ -58,7 +61,7 @@ class _Transfer:
     part: str = ""
     """The part being copied; empty for the group itself."""
     next_parts: list[str] = field(default_factory=list)
-    cursor: Any = None
+    cursor: ChunkCursor | None = None
     """Start of the next chunk."""
     steps: deque[Load | Drop | Callable[[_Transfer], None]] = field(default_factory=deque)
     """Writes, and what follows them, in order."""
@@ -70,9 +73,9 @@ class _Transfer:
 
 
 class Snapshots(TimedComponent):
-    def __init__(self, node: Context, transport: Transport, replace: Replace) -> None:
+    def __init__(self, node: Context, replace: Replace) -> None:
         super().__init__(node)
-        self._transport, self._replace = transport, replace
+        self._replace = replace
         self._transfers: dict[str, _Transfer] = {}
 
     # ---- the learner requests a chunk ----
@@ -103,15 +106,11 @@ class Snapshots(TimedComponent):
         if not self._may_continue(transfer):
             return self.abort(group)
         transfer.request_number, transfer.requested_ns = transfer.request_number + 1, self._node.now_ns
-        request = transfer.replica.log.message(
-            "snapshot",
-            incarnation=transfer.source.incarnation,
-            last=transfer.mark and (transfer.mark.epoch, transfer.mark.last),
-            part=transfer.part,
-            place=transfer.cursor,
+        last = (transfer.mark.epoch, transfer.mark.last) if transfer.mark else None
+        request = FetchChunk(
+            group, *transfer.attempt, transfer.source.incarnation, last, transfer.part, transfer.cursor
         )
-        on_reply = partial(self._on_reply, transfer, transfer.request_number)
-        self._transport.request(transfer.source.node, request, on_reply)
+        self._node.calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
         return self.timers.start(group, self._node.now_ns + retry_ns)
 
@@ -123,70 +122,61 @@ class Snapshots(TimedComponent):
 
     # ---- the primary reads it ----
 
-    def on_request(self, fields: dict[str, Any], reply: Reply) -> None:
-        node, part, attempt = self._node, fields["part"], (fields["epoch"], fields["nonce"])
-        replica = node.replicas.use_primary(fields["group"])
-        is_same_disk = fields["incarnation"] == node.config.incarnation
+    def on_request(self, request: FetchChunk, reply: Reply[SnapshotChunk | Trimmed]) -> None:
+        node, part, attempt = self._node, request.part, (request.epoch, request.nonce)
+        replica = node.replicas.use_primary(request.group)
+        is_same_disk = request.incarnation == node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
-            return reply(refusal(NOT_PRIMARY))
+            return reply(Refused(NOT_PRIMARY))
         replica.note_fetch()
         mark = node.parts.get(part) if part else replica.store.flusher.mark
         if mark is None:
-            return reply({"type": "trimmed"})
-        last = fields["last"] or (mark.epoch, mark.last)
-        query = SnapshotRead(part or replica.id, last, fields["place"], node.sizes.entry)
+            return reply(Trimmed())
+        last = request.last or (mark.epoch, mark.last)
+        query = SnapshotRead(part or replica.id, last, request.place, node.sizes.entry)
         return node.query_disk(query, lambda read: self._send_chunk(replica, part, mark, reply, read))
 
-    def _send_chunk(self, replica: Replica, part: str, mark: Mark, reply: Reply, read: StateChunk | Failed) -> None:
+    def _send_chunk(
+        self, replica: Replica, part: str, mark: Mark, reply: Reply[SnapshotChunk | Trimmed], read: StateChunk | Failed
+    ) -> None:
         parts = self._node.parts
         if part and part not in parts:
-            return reply({"type": "trimmed"})
+            return reply(Trimmed())
         if not part and mark.handed != replica.store.ranges.handed:
             read = Failed("a hand-over is in progress")
         if isinstance(read, Failed):
-            return reply(refusal(read.reason))
+            return reply(Refused(read.reason))
         table, chunk, cursor = read
         if not part:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
-        return reply(
-            {
-                "type": "chunk",
-                "mark": asdict(mark),
-                "table": table,
-                "chunk": chunk,
-                "checksum": crc32(chunk),
-                "place": cursor,
-                "parts": [name for name in parts if parts[name].handed.giver == replica.id],
-            }
-        )
+        given = [name for name in parts if parts[name].handed.giver == replica.id]
+        return reply(SnapshotChunk(WireMark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
 
     # ---- the learner writes it ----
 
-    def _on_reply(self, transfer: _Transfer, number: int, reply: dict[str, Any]) -> None:
+    def _on_reply(self, transfer: _Transfer, number: int, reply: SnapshotChunk | Trimmed | Refused) -> None:
         group = transfer.replica.id
         if self._transfers.get(group) is not transfer or transfer.request_number != number:
             return
-        is_part_gone = reply["type"] == "trimmed" and bool(transfer.part)
-        is_chunk = reply["type"] == "chunk" and crc32(reply["chunk"]) == reply["checksum"]
-        if not (is_part_gone or is_chunk):
-            return  # refused or damaged; the timer retries
+        if isinstance(reply, Refused) or (isinstance(reply, Trimmed) and not transfer.part):
+            return  # the timer retries
+        if isinstance(reply, SnapshotChunk) and crc32(reply.chunk) != reply.checksum:
+            return
         if not self._may_continue(transfer):
             return self.abort(group)
-        if is_chunk:
-            checked_ranges(reply["mark"]["ranges"])
         self.timers.stop(group)
         transfer.request_number += 1
-        if is_part_gone:  # its gain is committed, so snapshots of the taker contain its rows
+        if isinstance(reply, Trimmed):  # the part's gain is committed, so snapshots of the taker contain its rows
             return self._queue(transfer, Drop(transfer.part), self._next_part)
-        return self._on_chunk(transfer, mark_of(reply["mark"]), reply)
+        return self._on_chunk(transfer, mark_of(structs.asdict(reply.mark)), reply)
 
-    def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: dict[str, Any]) -> None:
+    def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: SnapshotChunk) -> None:
         name = transfer.part or transfer.replica.id
         # A Load without a table clears the state, or completes it if it has a mark.
         loads = [Load(name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
-        loads += [Load(name, reply["table"], reply["chunk"])] if mark.last else []
-        transfer.cursor = reply["place"] if mark.last else None
-        go_on = partial(self._write_chunk, transfer, loads, len(reply["chunk"]))
+        loads += [Load(name, reply.table, reply.chunk)] if mark.last else []
+        transfer.cursor = reply.place if mark.last else None
+        go_on = partial(self._write_chunk, transfer, loads, len(reply.chunk))
         if transfer.part and transfer.cursor:
             return go_on()
         if transfer.part:
@@ -194,7 +184,7 @@ class Snapshots(TimedComponent):
 
         transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
         if transfer.mark is None:  # the first chunk: discard the log before touching the state
-            transfer.mark, transfer.next_parts = mark, [*filter(is_part, reply["parts"])]
+            transfer.mark, transfer.next_parts = mark, [*filter(is_part, reply.parts)]
             log = transfer.replica.log
             assert log.is_learner, "R8: only a learner discards its log"
             # With this base the old state is not ahead of the log after a crash. And a log that ends before its base
@@ -299,7 +289,7 @@ def _leading_chunks(steps: deque[Any], count_max: int) -> list[Load]:
     return [*takewhile(is_alike, islice(steps, count_max))]
 
 
-def _fraction_before(cursor: Any) -> float:
+def _fraction_before(cursor: ChunkCursor | None) -> float:
     """Estimate the progress of a transfer, counting the data as one half and its history as the other.
 
     The result is never 0, which tells the coordinator that a learner catches up from the log.

@@ -1,32 +1,25 @@
-"""The replicas' access to the bus: `Transport` sends to other nodes, and `Subscriptions` follows their roles."""
+"""The replicas' access to the bus: `Transport` holds what other nodes get, and `Subscriptions` follows their roles."""
 
 from __future__ import annotations
 
 from hashlib import blake2b
-from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any
+from itertools import islice
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json, unshaped
 from bus_kv.protocol.events import TruncationEvent
-from bus_kv.protocol.messages import to_wire
+from bus_kv.protocol.messages.base import FetchPiece, Large, Piece, encode, to_wire
+from bus_kv.protocol.messages.replication import Notices, ToReplica
 from bus_kv.protocol.requests import SLICE_NUMBERS
 from nodes.context import Context, TimedComponent
 from nodes.replication.local_log import Status
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from bus_kv.core.disk import Truncation
-    from bus_kv.protocol.messages import Notice
     from bus_kv.protocol.shard_map import Shard
     from nodes.replica import Replica
-
-    OnReply = Callable[[dict[str, Any]], None]
-
-REQUEST_TIMEOUT_NS = 10 * SECOND_NS
-"""Timeout of a request to another node."""
 
 NOTICE_BYTES = 1 << 10
 """Upper bound of the size of one notice."""
@@ -40,28 +33,14 @@ reader repeats the request."""
 class Transport:
     def __init__(self, node: Context) -> None:
         self._node = node
-        self.notices: dict[str, dict[tuple[type, str], Notice]] = {}
+        self.notices: dict[str, dict[tuple[type, str], ToReplica]] = {}
         """Node -> (type, group) -> notice. All notices for a node share a message at the end of the turn."""
-        self._calls: dict[int, tuple[int, OnReply]] = {}
-        """Requests to other nodes: correlation -> (deadline, callback), oldest first."""
         self._kept: dict[int, tuple[int, bytes]] = {}
         """Oversized replies that wait to be fetched: number -> (end of its time, reply), oldest first."""
 
-    def send(self, node: str, notice: Notice) -> None:
+    def send(self, node: str, notice: ToReplica) -> None:
         """Queue a notice, such as an acknowledgement. It replaces an earlier one of the same type and group."""
         self.notices.setdefault(node, {})[type(notice), notice.group] = notice
-
-    def request(self, node: str, fields: dict[str, Any], on_reply: OnReply) -> None:
-        """Send a request. `on_reply` is not called if no reply arrives, so the caller retries by itself."""
-        for late in [*takewhile(lambda c: self._calls[c][0] <= self._node.now_ns, self._calls)]:
-            del self._calls[late]
-        correlation = self._node.request_node(node, encode_cbor(fields))
-        self._calls[correlation] = (self._node.now_ns + REQUEST_TIMEOUT_NS, on_reply)
-
-    def take_call(self, correlation: int) -> OnReply | None:
-        """Remove and return the callback for a reply."""
-        call = self._calls.pop(correlation, None)
-        return call[1] if call else None
 
     def announce_truncation(self, row: Truncation) -> None:
         """Publish that a takeover has truncated entries here."""
@@ -74,9 +53,9 @@ class Transport:
         effects: list[Effect] = []
         notices, self.notices, count = self.notices, {}, self._node.sizes.message // NOTICE_BYTES
         for node, queued in notices.items():
-            subject, items = self._node.config.subjects.node_inbox(node), [*map(to_wire, queued.values())]
+            subject, items = self._node.config.subjects.node_inbox(node), [*queued.values()]
             for at in range(0, len(items), count):
-                effects.append(Publish(subject, encode_cbor({"type": "notices", "items": items[at : at + count]})))  # noqa: PERF401
+                effects.append(Publish(subject, encode_cbor(to_wire(Notices(items[at : at + count])))))  # noqa: PERF401
         return effects
 
     # ---- replies that are larger than a message ----
@@ -85,11 +64,10 @@ class Transport:
     # max_payload was reduced, a replica that lacks an older, larger entry still has to catch up.
 
     def fitting(self, body: bytes) -> bytes:
-        """Return the reply if it fits into a message, or else a reference for `fetch_large`."""
+        """Return the reply if it fits into a message, or else a `Large` that stands in for it."""
         if len(body) <= self._node.sizes.message:
             return body
-        where = {"node": self._node.config.id, "number": self.keep(body), "bytes": len(body)}
-        return encode_cbor({"type": "large", **where})
+        return encode(Large(self._node.config.id, self.keep(body), len(body)))
 
     def keep(self, body: bytes) -> int:
         """Store a reply and return its number, which is all that a reader needs. So it cannot be guessed.
@@ -110,24 +88,9 @@ class Transport:
         while self._kept and next(iter(self._kept.values()))[0] <= now_ns:
             del self._kept[next(iter(self._kept))]
 
-    def on_piece_wanted(self, fields: dict[str, Any], reply: Callable[[dict[str, Any]], None]) -> None:
-        (_, body), start = self._kept.get(fields["number"], (0, b"")), fields["from"]
-        reply({"type": "piece", "piece": body[start : start + self._node.sizes.entry]})
-
-    def fetch_large(self, large: dict[str, Any], on_reply: Callable[[bytes], None], have: bytes = b"") -> None:
-        """Fetch an oversized reply piece by piece, and pass it to `on_reply`."""
-
-        def on_piece(reply: dict[str, Any]) -> None:
-            if reply["type"] != "piece":
-                return
-            body = have + reply["piece"]
-            if len(body) >= large["bytes"]:
-                on_reply(body)
-            elif reply["piece"]:
-                self.fetch_large(large, on_reply, body)
-
-        request = {"type": "piece", "number": large["number"], "from": len(have)}
-        self.request(large["node"], request, on_piece)
+    def piece(self, wanted: FetchPiece) -> Piece:
+        _, body = self._kept.get(wanted.number, (0, b""))
+        return Piece(body[wanted.start : wanted.start + self._node.sizes.entry])
 
 
 CHANNELS = {

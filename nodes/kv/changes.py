@@ -5,11 +5,12 @@ Every member can do this, because all members apply the same entries, and the hi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import ChangesRead, Failed
 from bus_kv.errors import Overloaded
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.watch import BEGINNING, Segment, cut, joined, point_at, watched_tokens
 from nodes.kv.ownership import outside
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.watch import Point, Read
     from nodes.kv.store import Store
 
-    Respond = Callable[[dict[str, Any] | BusKVError], None]
+    Respond = Callable[[KeyChanges | BusKVError], None]
 
 SECTION_SEQS = 250_000
 """Positions of the log that one read of the disk examines."""
@@ -48,7 +49,7 @@ class Changes:
         """The reads that wait for the disk. Equal reads share one result."""
 
     def read(self, read: Read, respond: Respond) -> None:
-        """Reply with {"changes", "segments", "lag_ms"}. If changes are missing, reply with `lost_changes` (W3).
+        """Reply with the next changes. If changes are missing, reply with `lost_changes` (W3).
 
         The replica must have reached every point of the read, and must keep its recent writes.
         """
@@ -84,7 +85,7 @@ class Changes:
                 self.read(read, respond)
 
         def on_rows(page: OplogPage | Failed) -> None:
-            result: dict[str, Any] | BusKVError
+            result: KeyChanges | BusKVError
             if isinstance(page, Failed):
                 result = store.unavailable(page.reason)
             elif losses != store.ranges.losses:
@@ -138,29 +139,31 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Chang
 
 def _reply(
     store: Store, read: Read, segments: list[Segment], rows: Iterable[ChangeRow], reached: Version
-) -> dict[str, Any]:
+) -> KeyChanges:
     """Build a reply from the rows up to `reached`, or from as many as fit. Skip those that were delivered (W1)."""
     mark, room = store.flusher.end, store.sizes.page
-    changes: list[dict[str, Any]] = []
+    changes: list[KeyChange] = []
     for epoch, seq, token, value, kind, outcome, time_ms, expires_at, details in rows:
         point = point_at(segments, token)
         if point is None or (epoch, seq) <= point[:2]:
             continue
-        op = "put" if outcome != b.DELETED else "expire" if kind == b.EXPIRE else "delete"
-        change: dict[str, Any] = {"op": op, "key": key_in(token)}
-        if op == "put" and not read.keys_only:
-            change["value"] = value
-            room -= len(value or b"")
-        room -= len(token) + CHANGE_BYTES + DETAILS_BYTES * read.details
+        is_put = outcome != b.DELETED
+        has_value = is_put and not read.keys_only
+        room -= len(token) + CHANGE_BYTES + DETAILS_BYTES * read.details + has_value * len(value or b"")
         if changes and (len(changes) == read.limit or room < 0):
-            reached = tuple(changes[-1]["version"])
+            reached = changes[-1].version
             break
-        change["version"], change["time"] = [epoch, seq], time_ms
-        if op == "put" and expires_at is not None:
-            change["expires_at"] = expires_at
+        change = KeyChange(
+            op="put" if is_put else "expire" if kind == b.EXPIRE else "delete",
+            key=key_in(token),
+            value=value if has_value else None,
+            version=(epoch, seq),
+            time=time_ms,
+            expires_at=expires_at if is_put else None,
+        )
         if details is not None:
             request_id, is_txn, trace_id = details
-            change["details"] = {
+            change.details = {
                 "op": b.KIND_NAMES[kind],
                 "outcome": b.OUTCOME_NAMES[outcome],
                 "request_id": request_id,
@@ -172,10 +175,10 @@ def _reply(
 
     lag_ms = 0
     if reached < (mark.epoch, mark.last):
-        lag_ms = max(1, mark.time_ms - changes[-1]["time"] if changes else 0)
+        lag_ms = max(1, mark.time_ms - (changes[-1].time or 0) if changes else 0)
     point = (*reached, mark.ranges_version)
     advanced = [Segment(start, end, max(old or point, point)) for start, end, old in segments]
-    return {"changes": changes, "segments": joined(advanced), "lag_ms": lag_ms}
+    return KeyChanges(changes, joined(advanced), lag_ms)
 
 
 # ---- the past of the ranges ----
@@ -224,7 +227,7 @@ def _section_end(flushed: Mark, after: Version) -> Version:
     return epoch, min(first + SECTION_SEQS, end - 1)
 
 
-def _missing(read: Read, segments: list[Segment], mark: Mark, forgotten: list[Forgotten]) -> dict[str, Any] | None:
+def _missing(read: Read, segments: list[Segment], mark: Mark, forgotten: list[Forgotten]) -> KeyChanges | None:
     """Return `lost_changes` if retention has deleted changes after a segment's point."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     kept, times_ms = [], []
@@ -239,12 +242,12 @@ def _missing(read: Read, segments: list[Segment], mark: Mark, forgotten: list[Fo
         return None
     age_s = max(mark.time_ms - max(times_ms), 0) // 1000
     reason = f"the oplog reaches back only to {max(times_ms)} ms since 1970, {age_s:,} s before its end"
-    return lost_changes(read, kept, reason) | {"since": max(times_ms)}
+    return lost_changes(read, kept, reason, max(times_ms))
 
 
-def lost_changes(read: Read, segments: list[Segment], reason: str) -> dict[str, Any]:
+def lost_changes(read: Read, segments: list[Segment], reason: str, since: int | None = None) -> KeyChanges:
     """Return the reply to a read that cannot continue without a gap. `segments` are the points after the gap."""
     moved = [s.point for s in segments if s.point and s.point != point_at(read.segments, s.start)]
     epoch, seq, _ = max(moved, default=BEGINNING)
     reason += f"; there are changes after version [{epoch}, {seq}]"
-    return {"changes": [], "segments": joined(segments), "lag_ms": 0, "lost": reason}
+    return KeyChanges([], joined(segments), 0, reason, since)

@@ -14,14 +14,13 @@ from typing import TYPE_CHECKING
 from bus_kv.core.disk import Ended, Inherited, Origin, clipped_origins
 from bus_kv.errors import BusKVError, WrongShard
 from bus_kv.protocol.entry import RANGES, LogEntry
-from bus_kv.protocol.messages import checked_change
-from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges, checked_change
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.core.disk import Mark
-    from bus_kv.protocol.messages import RangesChange
+    from bus_kv.protocol.ranges import RangesChange
 
 EPOCHS_MAX = 1000
 """Limit of inherited epochs. Receipts of older epochs become `unknown` once their own group is deleted."""

@@ -29,8 +29,8 @@ from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, split_batch
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
-from bus_kv.protocol.messages import checked_change, checked_group
-from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, token_range
+from bus_kv.protocol.messages.base import checked_group
+from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, checked_change, token_range
 from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.imports import Imports, import_record, read_import
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.codec import TraceContext
     from bus_kv.protocol.entry import LogEntry
-    from bus_kv.protocol.messages import RangesChange
+    from bus_kv.protocol.ranges import RangesChange
     from nodes.kv.request import Request
     from nodes.kv.table import Known, Writes
 

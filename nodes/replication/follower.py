@@ -8,24 +8,37 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import DiscardedRead, EntryRow, Failed, LogPage
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.messages import Ack, Here, Superseded
+from bus_kv.protocol.messages.base import Refused, bind
+from bus_kv.protocol.messages.replication import (
+    Ack,
+    Elsewhere,
+    Entries,
+    Fetch,
+    Fetched,
+    Here,
+    Noted,
+    RollbackEvent,
+    RolledBack,
+    Superseded,
+    Trimmed,
+)
 from bus_kv.protocol.shard_map import Member
-from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, Status, refusal
+from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.messages import AppendEntries, FromPrimary, ReadIndex
-    from nodes.replication.local_log import LocalLog, Position, Reply
+    from bus_kv.protocol.messages.base import Reply
+    from bus_kv.protocol.messages.replication import AppendEntries, FromPrimary, ReadIndex
+    from nodes.replication.local_log import LocalLog, Position
 
 APPLY_NS = 50 * MILLISECOND_NS
 """Longest time for which a backup puts off applying committed entries. A read applies them at once."""
@@ -230,7 +243,7 @@ class Follower:
 
 
 @dataclass(slots=True)
-class _Fetch:
+class _Source:
     source: Member
     goal: Position | None
     on_reached: Callable[[], None]
@@ -246,10 +259,10 @@ class CatchUp:
 
     def __init__(self, log: LocalLog, append: Callable[[Position, list[bytes]], Position | None]) -> None:
         self._log, self._append = log, append
-        self._fetch: _Fetch | None = None
+        self._fetch: _Source | None = None
         self._request_number = 0
         """Number of the request in flight. Replies to earlier requests are ignored."""
-        self._asked: tuple[_Fetch, Position] | None = None
+        self._asked: tuple[_Source, Position] | None = None
         """The request that has no reply yet. A repeat keeps its number, because a large reply may only be slow."""
         self.retry_ns = NEVER_NS
 
@@ -264,7 +277,7 @@ class CatchUp:
         assert self._log.status not in LEADING, "R7: a primary catches up before it opens its epoch"
         if self._fetch is not None and (self._fetch.source, self._fetch.goal) == (source, goal):
             return None
-        self._fetch = _Fetch(source, goal, on_reached, on_failed)
+        self._fetch = _Source(source, goal, on_reached, on_failed)
         if self._log.last[1] < self._log.base_seq:  # emptied, or in the middle of a snapshot
             return self._fail(self._fetch)
         return self._request(self._fetch, self._log.last)
@@ -276,31 +289,30 @@ class CatchUp:
         if self._fetch is not None and self.retry_ns <= now_ns:
             self._request(self._fetch, self._log.last)
 
-    def _request(self, fetch: _Fetch, after: Position) -> None:
+    def _request(self, fetch: _Source, after: Position) -> None:
         log = self._log
         if self._asked is None or self._asked[0] is not fetch or self._asked[1] != after:
             self._request_number += 1
         self._asked = fetch, after
         self.retry_ns = log.now_ns + log.knobs.pull_retry_ms * MILLISECOND_NS
-        request = log.message("fetch", incarnation=fetch.source.incarnation, after=after)
-        on_reply = partial(self._on_reply, self._request_number, after)
-        log.environment.request(fetch.source.node, request, on_reply)
+        request = Fetch(log.group.id, *log.promised, fetch.source.incarnation, after)
+        log.environment.request(fetch.source.node, request, bind(self._on_reply, self._request_number, after))
 
-    def _on_reply(self, number: int, after: Position, reply: dict[str, Any]) -> None:
+    def _on_reply(self, number: int, after: Position, reply: Fetched | Refused) -> None:
         """Handle the result of `reply_to_fetch`. A refusal is retried at the deadline."""
         log, fetch = self._log, self._fetch
         if number != self._request_number or fetch is None:
             return
         self._asked = None
-        if reply["type"] == "trimmed":
+        if isinstance(reply, Trimmed):
             self._fail(fetch)
-        elif reply["type"] == "elsewhere":
-            earlier = log.tail.at_or_before(reply["have"])
+        elif isinstance(reply, Elsewhere):
+            earlier = log.tail.at_or_before(reply.have)
             if earlier != after:
                 self._request(fetch, earlier)
-        elif reply["type"] == "entries":
-            end = self._append(after, reply["entries"])
-            has_all = end is None or end >= reply["last"]
+        elif isinstance(reply, Entries):
+            end = self._append(after, reply.entries)
+            has_all = end is None or end >= reply.last
             if has_all if fetch.goal is None else log.last >= fetch.goal:
                 self.stop()
                 fetch.on_reached()
@@ -309,10 +321,10 @@ class CatchUp:
                 is_new = log.is_learner and log.last[1] < SHORT_LOG_SEQS
                 if is_new or log.now_ns - log.blocked_ns > BLOCKED_NS_MAX:
                     self._fail(fetch)
-            elif reply["entries"]:
+            elif reply.entries:
                 self._request(fetch, end or log.last)
 
-    def _fail(self, fetch: _Fetch) -> None:
+    def _fail(self, fetch: _Source) -> None:
         """Give up: the source has trimmed the entries, or they cannot be applied here."""
         self.stop()
         if fetch.goal is not None:
@@ -324,21 +336,21 @@ class CatchUp:
 
 
 def reply_to_fetch(
-    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply, page: LogPage | Failed
+    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply[Fetched], page: LogPage | Failed
 ) -> None:
     """Send the result of a `LogRead` to a replica that is catching up. This runs on the source."""
     if isinstance(page, Failed):
-        return reply(refusal(page.reason))
+        return reply(Refused(page.reason))
     if log.promised != attempt:  # the log may have been truncated before the read
-        return reply(refusal("another epoch has begun"))
+        return reply(Refused("another epoch has begun"))
     entries = page.entries
     start = decode_entry(entries[0].body).previous if entries else after
     nearest = page.nearest or start
     if nearest == after:
-        return reply({"type": "entries", "entries": [e.body for e in entries], "last": log.last})
+        return reply(Entries([entry.body for entry in entries], log.last))
     if nearest[0] <= after[0] and nearest[1] <= after[1]:  # the logs diverge before `after`
-        return reply({"type": "elsewhere", "have": nearest})
-    return reply({"type": "trimmed"})
+        return reply(Elsewhere(nearest))
+    return reply(Trimmed())
 
 
 class Discarded:
@@ -380,23 +392,18 @@ class Discarded:
         log, bodies = self._log, [row.body for _, row in rows]
         self.is_due = bool(rows)
         if replaced := [*takewhile(lambda b: decode_entry(b).first <= log.applied_seq, bodies)]:
-            report = log.message("rolled_back", entries=replaced)
-            on_reply = partial(self._on_reply, number, rows[len(replaced) - 1][0], replaced)
+            report = RolledBack(log.group.id, *log.promised, replaced)
+            on_reply = bind(self._on_reply, number, rows[len(replaced) - 1][0], replaced)
             log.environment.request(self._primary(), report, on_reply)
 
-    def _on_reply(self, number: int, row: int, bodies: list[bytes], reply: dict[str, Any]) -> None:
-        if number != self._report_number or reply["type"] != "noted":
+    def _on_reply(self, number: int, row: int, bodies: list[bytes], reply: Noted | Refused) -> None:
+        if number != self._report_number or isinstance(reply, Refused):
             return
         log = self._log
-        lost = [decode_entry(bodies[i]) for i in reply["lost"] if i < len(bodies)]
+        lost = [decode_entry(bodies[i]) for i in reply.lost if i < len(bodies)]
         if versions := [(e.epoch, seq) for e in lost for seq in range(e.first, e.last + 1)]:
-            event = {
-                "group": log.group.id,
-                "type": "rolled_back",
-                "node": log.node,
-                "epoch": log.epoch,
-                "versions": versions[:VERSIONS_MAX],
-                "count": len(versions),
-            }
+            event = RollbackEvent(
+                log.group.id, "rolled_back", log.node, log.epoch, versions[:VERSIONS_MAX], len(versions)
+            )
             log.environment.announce(event)
         self._reported, self._retry_ns = row, 0

@@ -11,7 +11,6 @@ This module has the state that both roles share. log.py adds the primary's role,
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
@@ -24,27 +23,22 @@ from bus_kv.protocol.shard_map import GroupState, Member
 from nodes.replication.lease import ReadLease
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from bus_kv.core.disk import Mark, QueryDisk
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.codec import TraceContext
-    from bus_kv.protocol.messages import Notice
+    from bus_kv.protocol.messages.base import Ask
+    from bus_kv.protocol.messages.replication import RollbackEvent, ToReplica
     from bus_kv.protocol.shard_map import Group
 
 Position: TypeAlias = tuple[int, int]
 """(epoch, last seq) of an entry. Two logs that share a position are equal up to it (R2)."""
-Reply: TypeAlias = Callable[[dict[str, Any]], None]
-"""Callback that takes the reply to a request between nodes."""
 
 UNKNOWN_SEQ = 2**62
 JOINED_BYTES_MAX = 256 << 10
 """A backup applies consecutive entries as one, up to this size. A flush cannot end within them."""
 NOT_PRIMARY = "this replica is not the primary"
-
-
-def refusal(reason: str, **details: Any) -> dict[str, Any]:
-    return {"type": "refused", "reason": reason, **details}
 
 
 class Status(StrEnum):
@@ -89,12 +83,12 @@ class Environment:
     query_disk: QueryDisk
     clock: Callable[[], int]
     """Return the time of the current step, in nanoseconds."""
-    send: Callable[[str, Notice], None] = lambda _node, _notice: None
+    send: Callable[[str, ToReplica], None] = lambda _node, _notice: None
     """Send a one-way message to a node at the end of the turn."""
-    request: Callable[[str, dict[str, Any], Reply], None] = lambda _node, _fields, _on_reply: None
+    request: Ask = lambda _node, _request, _on_reply: None
     """Send a request to a node. The reply may never arrive."""
     start_snapshot: Callable[[Member], None] = lambda _source: None
-    announce: Callable[[dict[str, Any]], None] = lambda _event: None
+    announce: Callable[[RollbackEvent], None] = lambda _event: None
     """Publish a failover event of the group."""
     trace: Callable[[str, TraceContext], None] = lambda _name, _context: None
     """Start a span that ends when this turn's entries are durable."""
@@ -216,11 +210,6 @@ class LocalLog:
     def may_promise(self, epoch: int, nonce: str) -> bool:
         """Return whether an attempt is the promised one or has a higher epoch (R1)."""
         return (epoch, nonce) == self.promised or epoch > self.promised[0]
-
-    def message(self, type: str, **fields: Any) -> dict[str, Any]:
-        """Return a message that names the group and the promised attempt."""
-        epoch, nonce = self.promised
-        return {"type": type, "group": self.group.id, "epoch": epoch, "nonce": nonce, **fields}
 
     # ---- startup ----
 

@@ -27,7 +27,8 @@ from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, NotPr
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.messages import AppendEntries, ReadIndex
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.replication import AppendEntries, Noted, ReadIndex
 from bus_kv.protocol.shard_map import Member, group_to_document, majority
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LEADING, LocalLog, Status
@@ -37,9 +38,10 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Mark
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages import Ack
+    from bus_kv.protocol.messages.base import Reply
+    from bus_kv.protocol.messages.replication import Ack
     from bus_kv.protocol.shard_map import Group
-    from nodes.replication.local_log import Environment, Position, Reply, StateMachine
+    from nodes.replication.local_log import Environment, Position, StateMachine
 
 ANNOUNCE_NS, ANNOUNCE_WRITE_NS, ANNOUNCE_NS_MAX = 1_500_000, 500_000, 50_000_000
 """Delay before a commit is announced to replicas that serve watches. It grows with each write in the commit, so under
@@ -387,7 +389,7 @@ class ReplicatedLog(LocalLog):
         self._rows.append(Truncation(self.group.id, 0, keep=False))
         self._row_changed = True
 
-    def log_rollback(self, bodies: list[bytes], reply: Reply) -> None:
+    def log_rollback(self, bodies: list[bytes], reply: Reply[Noted]) -> None:
         """Log which of a replica's discarded entries are lost, and reply on commit. Raises MalformedRequest."""
         assert self.is_active
         lost = []
@@ -397,18 +399,17 @@ class ReplicatedLog(LocalLog):
             status = self.write_status((entry.epoch, entry.first))
             if entry.records[0].kind not in ALONE and status == "rolled_back":
                 lost.append(i)
-        noted = {"type": "noted", "lost": lost}
         if not lost:
-            return reply(noted)
+            return reply(Noted(lost))
 
-        def respond(result: dict[str, Any] | BusKVError) -> None:
-            reply({"type": "refused"} if isinstance(result, BusKVError) else result)
+        def respond(error: BusKVError | None) -> None:
+            reply(Noted(lost) if error is None else Refused())
 
         record = LogRecord(DISCARDED, [bodies[i] for i in lost])
         record.decoded = self._store.read(record, 0, 0, 0)
         self.append(record, sum([len(bodies[i]) for i in lost]))
         deadline_ns = self.now_ns + self.knobs.answer_within_ms * MILLISECOND_NS
-        return self.reply_when_durable("quorum", deadline_ns, respond, noted)
+        return self.reply_when_durable("quorum", deadline_ns, respond, None)
 
     # ---- status and time ----
 

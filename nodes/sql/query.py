@@ -11,29 +11,21 @@ from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from bus_kv.core.disk import Failed, Feed, ShardBounds, Sql
 from bus_kv.core.machine import Publish, ReadFailovers
-from bus_kv.errors import (
-    BusKVError,
-    KeyspaceUnknown,
-    MalformedRequest,
-    Overloaded,
-    ShardUnavailable,
-    SqlFailed,
-    SqlRefused,
-    from_body,
-)
+from bus_kv.core.node_calls import NO_ANSWER
+from bus_kv.core.timers import Timers
+from bus_kv.errors import BusKVError, KeyspaceUnknown, Overloaded, ShardUnavailable, SqlFailed, SqlRefused, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.messages import checked_ranges, decode
-from bus_kv.protocol.ranges import ALL_TOKENS, token_range
-from bus_kv.protocol.shard_map import NodeState, ShardState
-from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX, SQL_REPLIES
+from bus_kv.protocol.messages.base import NodeRequest, R, Refused, bind, encode
+from bus_kv.protocol.messages.sql import SqlBegin, SqlBegun, SqlChunk, SqlEnd, SqlFetch, SqlFetchPage, SqlPage
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, token_range
+from bus_kv.protocol.shard_map import ShardState
+from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
 from bus_kv.routing.router import being_replaced
-from nodes.context import TimedComponent
-from nodes.replication.local_log import refusal
 from nodes.sql import cluster_views as sql_views
 from nodes.sql.results import SqlResults
 from nodes.sql.source import SqlSource
@@ -43,11 +35,11 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import RowsWanted
     from bus_kv.protocol.codec import Codec
+    from bus_kv.protocol.messages.base import Reply
     from bus_kv.protocol.ranges import Ranges
     from bus_kv.protocol.requests import SqlRequest
     from bus_kv.protocol.shard_map import Shard, ShardMap
     from nodes.context import Context
-    from nodes.replication.local_log import Reply
     from nodes.status.map_reader import MapReader
 
     Respond = Callable[[bytes | BusKVError], None]
@@ -59,7 +51,8 @@ PAUSE_NS_MIN, PAUSE_NS_MAX = 20 * MILLISECOND_NS, 400 * MILLISECOND_NS
 """The pause between attempts doubles within these bounds."""
 PIECES_AHEAD = 2
 """A scan stops fetching while this many pieces wait for the process."""
-NO_ANSWER = "it does not answer"
+
+Q = TypeVar("Q", bound=NodeRequest[Any])
 
 
 @dataclass(slots=True)
@@ -118,23 +111,21 @@ class _Attempt:
         return [s for s in self.map.shards.values() if s.keyspace not in self.map.staged]
 
 
-class SqlGateway(TimedComponent):
+class SqlGateway:
     def __init__(self, node: Context, map_reader: MapReader) -> None:
-        super().__init__(node)
+        self._node = node
         self.source, self.results = SqlSource(node), SqlResults(node)
         self._map_reader = map_reader
         self._queries = 0
         self._attempts: dict[int, _Attempt] = {}
         """By the ticket of their `Sql` effect."""
-        self._calls: dict[int, tuple[str, str, Reply]] = {}
-        """Requests to other nodes: correlation -> (node, type, callback)."""
-        self._alarms: dict[str, Callable[[], None]] = {}
-        """The action of each timer."""
+        self.timers: Timers[_Query] = Timers()
+        """The queries that pause between two attempts."""
         self._secrets = 0
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._queries or self._calls)
+        return self._queries > 0
 
     # ---- queries and their attempts ----
 
@@ -189,10 +180,13 @@ class SqlGateway(TimedComponent):
             return self._finish(query, ShardUnavailable(f"{pages.reason}; send it again"))
         if not error.retriable or spent_ms > timeout_ms // 2:
             return self._finish(query, error)
-        again = partial(self._map_reader.refresh, partial(self._attempt, query))
-        self._set_alarm(attempt.read, query.pause_ns, again)
+        self.timers.start(attempt.read, node.now_ns + query.pause_ns, query)
         query.trouble, query.pause_ns = error, min(2 * query.pause_ns, PAUSE_NS_MAX)
         return None
+
+    def on_deadline(self, now_ns: int) -> None:
+        for query in self.timers.pop_due(now_ns):
+            self._map_reader.refresh(partial(self._attempt, query))
 
     def _finish(self, query: _Query, outcome: bytes | BusKVError) -> None:
         self._queries -= 1
@@ -202,13 +196,13 @@ class SqlGateway(TimedComponent):
         """End the read transactions. The process is stopped when it next waits for rows."""
         if attempt.failure is not None:
             return
-        node, end = self._node, {"type": "sql_end", "read": attempt.read}
+        node, end = self._node, SqlEnd(attempt.read)
         attempt.failure, attempt.scans = failure, {}
         for id in attempt.primaries or ():
             if id == node.config.id:
-                self.source.on_end(end, lambda _: None)
+                self.source.on_end(end)
             else:
-                node.add_effect(Publish(node.config.subjects.node_inbox(id), encode_cbor(end)))
+                node.add_effect(Publish(node.config.subjects.node_inbox(id), encode(end)))
         self._feed(attempt, None)
 
     def _spent_ms(self, query: _Query) -> int:
@@ -271,29 +265,29 @@ class SqlGateway(TimedComponent):
         for id in dict.fromkeys(groups):
             attempt.primaries.setdefault(map.groups[id].primary, []).append(id)
         keyspace = query.request.keyspace
-        tokens = token_range(map.keyspaces[keyspace].prefix) if keyspace else (*ALL_TOKENS,)
-        request = {
-            "type": "sql_begin",
-            "read": attempt.read,
-            "settled": tokens if "kv" in views or "oplog" in views else (b"", b""),
-            "lifetime_ms": max(self._node.knobs.sql_timeout_ms - self._spent_ms(query), 0),
-            **({"trace": query.trace} if query.trace else {}),
-        }
+        tokens = token_range(map.keyspaces[keyspace].prefix) if keyspace else ALL_TOKENS.pairs[0]
+        settled = tokens if "kv" in views or "oplog" in views else (b"", b"")
+        lifetime_ms = max(self._node.knobs.sql_timeout_ms - self._spent_ms(query), 0)
         if not groups:
             self._assign_shards(attempt)
         for id, own in attempt.primaries.items():
             if attempt.failure is None:
-                self._ask(id, {**request, "groups": own}, partial(self._on_begun, attempt, id))
+                request = SqlBegin(
+                    read=attempt.read, settled=settled, lifetime_ms=lifetime_ms, trace=query.trace or None, groups=own
+                )
+                self._call(id, request, self.source.on_begin, bind(self._on_begun, attempt, id))
 
-    def _on_begun(self, attempt: _Attempt, id: str, reply: dict[str, Any]) -> None:
+    def _on_begun(self, attempt: _Attempt, id: str, reply: SqlBegun | Refused) -> None:
         assert attempt.primaries is not None
-        if not self._goes_on(attempt, id, reply):
+        if isinstance(reply, Refused):
+            return self._on_refused(attempt, id, reply)
+        if attempt.failure is not None:
             return None
-        if not attempt.is_map_current and reply["map_version"] > attempt.map.map_version:
+        if not attempt.is_map_current and reply.map_version > attempt.map.map_version:
             stale = "this node has an old map, and the map's store does not answer; send it again"
             return self._abort(attempt, ShardUnavailable(stale))
         for group in attempt.primaries[id]:
-            attempt.owned[group] = checked_ranges(reply["ranges"].get(group, []))
+            attempt.owned[group] = reply.ranges.get(group, NO_TOKENS)
         if len(attempt.owned) == sum(map(len, attempt.primaries.values())):
             self._assign_shards(attempt)
         return None
@@ -315,13 +309,9 @@ class SqlGateway(TimedComponent):
         attempt.shards = shards
         return self._serve(attempt)
 
-    def _goes_on(self, attempt: _Attempt, id: str, reply: dict[str, Any]) -> bool:
-        """Abort the attempt if a node has refused a request. Return whether the attempt is still running."""
-        if reply["type"] == "refused":
-            groups = ", ".join((attempt.primaries or {})[id])
-            reason = f"node {id} cannot serve group {groups}: {reply['reason']}; send it again"
-            self._abort(attempt, ShardUnavailable(reason))
-        return attempt.failure is None
+    def _on_refused(self, attempt: _Attempt, id: str, reply: Refused) -> None:
+        groups = ", ".join((attempt.primaries or {})[id])
+        self._abort(attempt, ShardUnavailable(f"node {id} cannot serve group {groups}: {reply.reason}; send it again"))
 
     # ---- scans ----
 
@@ -351,37 +341,35 @@ class SqlGateway(TimedComponent):
         for id, stream in [*scan.streams.items()]:
             if stream.is_fetching or len(scan.pieces) >= PIECES_AHEAD or attempt.failure:
                 continue
-            request: dict[str, Any] = {
-                "type": "sql_fetch",
-                "read": attempt.read,
-                "scan": wanted.scan,
-                "number": stream.number,
-                "begins": None,
-            }
+            request = SqlFetch(attempt.read, wanted.scan, stream.number, None)
             if not stream.number:
                 is_confined = attempt.query.request.keyspace
-                request["begins"] = {
+                request.begins = {
                     "view": wanted.view,
                     "columns": wanted.columns,
                     "conditions": wanted.conditions,
-                    "shards": attempt.shards[id],
+                    "shards": {group: [*own] for group, own in attempt.shards[id].items()},
                     "visible": [s.id for s in attempt.shards_in_scope()] if is_confined else None,
                 }
-                if len(encode_cbor(request)) > node.sizes.message:
-                    request["begins"]["conditions"] = []  # the process applies them anyway
+                if len(encode(request)) > node.sizes.message:
+                    request.begins["conditions"] = []  # the process applies them anyway
             stream.number, stream.is_fetching = stream.number + 1, True
-            self._ask(id, request, partial(self._on_chunk, attempt, scan, id))
+            self._call(
+                id, request, partial(self.source.on_fetch, is_remote=False), bind(self._on_chunk, attempt, scan, id)
+            )
 
-    def _on_chunk(self, attempt: _Attempt, scan: _Scan, id: str, reply: dict[str, Any]) -> None:
-        if attempt.scans.get(scan.wanted.scan) is not scan or not self._goes_on(attempt, id, reply):
+    def _on_chunk(self, attempt: _Attempt, scan: _Scan, id: str, reply: SqlChunk | Refused) -> None:
+        if attempt.scans.get(scan.wanted.scan) is not scan:  # an abort drops all scans
             return
+        if isinstance(reply, Refused):
+            return self._on_refused(attempt, id, reply)
         stream = scan.streams[id]
         stream.is_fetching = False
-        if reply["chunk"] is None:
+        if reply.chunk is None:
             del scan.streams[id]
         else:
-            stream.chunks.append(reply["chunk"])
-        if reply["ends_piece"] and any(stream.chunks):
+            stream.chunks.append(reply.chunk)
+        if reply.ends_piece and any(stream.chunks):
             scan.pieces.append(b"".join(stream.chunks))
             stream.chunks = []
         self._serve(attempt)
@@ -393,68 +381,24 @@ class SqlGateway(TimedComponent):
         """Fetch a page from the node that ran the query."""
         id = request.cursor.partition(".")[0]
 
-        def on_page(reply: dict[str, Any]) -> None:
-            if reply.get("reason") == NO_ANSWER:
-                respond(ShardUnavailable(f"node {id} has the result, but {NO_ANSWER}; send it again"))
-            elif not reply.get("body"):
+        def on_page(reply: SqlPage | Refused) -> None:
+            if reply is NO_ANSWER:
+                respond(ShardUnavailable(f"node {id} has the result, but it does not answer; send it again"))
+            elif isinstance(reply, Refused) or not reply.body:
                 causes = "it has expired, its node has stopped, or the keyspace or encoding differs"
                 respond(SqlFailed(f"the cursor has no result ({causes}): run the query again"))
             else:
-                respond(reply["body"])
+                respond(reply.body)
 
-        if len(self._calls) >= self._node.knobs.calls_max:
+        if len(self._node.calls.timers) >= self._node.knobs.calls_max:
             return respond(Overloaded("this node has too many queries in progress; send it again"))
-        page = {"cursor": request.cursor, "keyspace": request.keyspace, "codec": codec.value}
-        return self._ask(id, {"type": "sql_page", **page}, on_page)
+        return self._call(
+            id, SqlFetchPage(request.cursor, request.keyspace, codec.value), self.results.on_page, on_page
+        )
 
-    # ---- requests to nodes ----
-
-    def _ask(self, id: str, request: dict[str, Any], on_reply: Reply) -> None:
-        """Send a request to a node, which may be this one. Silence becomes a refusal."""
+    def _call(self, id: str, request: Q, handler: Callable[[Q, Reply[R]], None], on_done: Reply[R]) -> None:
+        """Send a request to a node, or pass it to `handler` if that is this node. Silence becomes a refusal."""
         if id == self._node.config.id:
-            handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
-                "sql_begin": self.source.on_begin,
-                "sql_page": self.results.on_page,
-                "sql_fetch": partial(self.source.on_fetch, is_remote=False),
-            }
-            return handlers[request["type"]](request, on_reply)
-        correlation = self._node.request_node(id, encode_cbor(request))
-        self._calls[correlation] = id, request["type"], on_reply
-        give_up = partial(self._end_call, correlation, refusal(NO_ANSWER))
-        return self._set_alarm(str(correlation), REPLY_WITHIN_NS, give_up)
-
-    def on_response(self, correlation: int, body: bytes | None) -> bool:
-        """Handle another node's reply. Return False if no query is waiting for it."""
-        if correlation not in self._calls:
-            return False
-        expected, reply = (self._calls[correlation][1], "refused"), refusal("it is not running")
-        try:
-            if body is not None:
-                reply = decode(body, {type: SQL_REPLIES[type] for type in expected})
-                for bounds in reply.get("ranges", {}).values():
-                    checked_ranges(bounds)
-        except MalformedRequest as error:
-            self._node.drop("answer", error)
-            reply = refusal("its reply is malformed")
-        self._end_call(correlation, reply)
-        return True
-
-    def on_map(self, old: ShardMap, map: ShardMap) -> None:
-        """Stop waiting for the nodes that were just declared down."""
-        for correlation, (id, _, _) in [*self._calls.items()]:
-            known = map.nodes.get(id)
-            if known and known.state is NodeState.DOWN and known != old.nodes.get(id):
-                self._end_call(correlation, refusal(NO_ANSWER))
-
-    def _end_call(self, correlation: int, reply: dict[str, Any]) -> None:
-        self.timers.stop(str(correlation))
-        self._alarms.pop(str(correlation), None)
-        self._calls.pop(correlation)[2](reply)
-
-    def _set_alarm(self, name: str, after_ns: int, action: Callable[[], None]) -> None:
-        self._alarms[name] = action
-        self.timers.start(name, self._node.now_ns + after_ns)
-
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            self._alarms.pop(name)()
+            handler(request, on_done)
+        else:
+            self._node.calls.call(id, request, on_done, REPLY_WITHIN_NS)

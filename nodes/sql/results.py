@@ -6,14 +6,15 @@ A cursor is "<node>.<secret>.<page>". The query's process has encoded the pages,
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.messages.sql import SqlFetchPage, SqlPage
 from nodes.context import TimedComponent
 
 if TYPE_CHECKING:
+    from bus_kv.protocol.messages.base import Reply
     from nodes.context import Context
-    from nodes.replication.local_log import Reply
 
 KEPT_NS = 60 * SECOND_NS
 """A result is dropped when no page was requested for this long."""
@@ -48,17 +49,17 @@ class SqlResults(TimedComponent):
             self.timers.stop(oldest)
             excess -= self._results.pop(oldest).size
 
-    def on_page(self, request: dict[str, Any], reply: Reply) -> None:
+    def on_page(self, request: SqlFetchPage, reply: Reply[SqlPage]) -> None:
         """Reply with a page, or with None. The page before it is dropped; this one stays for a retry."""
-        name, _, digits = request["cursor"].rpartition(".")
+        name, _, digits = request.cursor.rpartition(".")
         result, body = self._results.get(name), None
         number = int(digits) if digits.isdecimal() else 0
-        if result and (result.keyspace, result.codec) == (request["keyspace"], request["codec"]):
+        if result and (result.keyspace, result.codec) == (request.keyspace, request.codec):
             body = result.pages.get(number)
             if body is not None:
                 result.size -= len(result.pages.pop(number - 1, b""))
                 self._use(name, result)
-        reply({"type": "sql_page", "body": body})
+        reply(SqlPage(body))
 
     def _use(self, name: str, result: _Result) -> None:
         self._results.pop(name, None)

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import BeginRead, EndRead, Failed, ReadChunk, ScanChunk
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.sql import SqlBegin, SqlBegun, SqlChunk, SqlEnd, SqlFetch
+from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.sql import check_bounds
 from nodes.context import TimedComponent
-from nodes.replication.local_log import refusal
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Span
     from bus_kv.errors import BusKVError
+    from bus_kv.protocol.messages.base import Reply
     from nodes.context import Context
     from nodes.replica import Replica
-    from nodes.replication.local_log import Reply
 
 BEGINNING_MAX = 256
 POLL_NS = 5 * MILLISECOND_NS
@@ -37,8 +39,8 @@ GRACE_MS = 1000
 class _Beginning:
     """A read transaction that waits for its groups."""
 
-    request: dict[str, Any]
-    reply: Reply
+    request: SqlBegin
+    reply: Reply[SqlBegun]
     span: Span | None
     deadline_ns: int
     unflushed: int
@@ -54,19 +56,19 @@ class SqlSource(TimedComponent):
 
     # ---- beginning: confirm the epoch, wait for holds, flush ----
 
-    def on_begin(self, request: dict[str, Any], reply: Reply) -> None:
-        node, id, groups = self._node, request["read"], request["groups"]
+    def on_begin(self, request: SqlBegin, reply: Reply[SqlBegun]) -> None:
+        node, id, groups = self._node, request.read, request.groups
         replicas = [replica for group in groups if (replica := node.replicas.use_primary(group))]
         if len(replicas) < len(groups):
-            return reply(refusal("it is not the active primary"))
+            return reply(Refused("it is not the active primary"))
         if node.flush_stalled:
-            return reply(refusal(f"it {node.trouble}"))
+            return reply(Refused(f"it {node.trouble}"))
         if id in self._beginning or len(self._beginning) >= BEGINNING_MAX:
-            return reply(refusal("too many queries wait for it"))
+            return reply(Refused("too many queries wait for it"))
         span = None
-        if "trace" in request:
+        if request.trace:
             attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
-            span = node.tracer.begin("sql", [request["trace"]], attributes)
+            span = node.tracer.begin("sql", [request.trace], attributes)
         deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
         self.timers.start(id, deadline_ns)
@@ -81,13 +83,13 @@ class SqlSource(TimedComponent):
         if error is not None:
             return self._refuse(read, error.message.partition(";")[0])
         # A transaction is acknowledged before its participants apply it (T6).
-        start, end = read.request["settled"]
+        start, end = read.request.settled
         writers = replica.store.locks.committed.writers
         attempts = {attempt for token, attempt in writers.items() if start <= token < end}
         if not attempts:
             return replica.store.flusher.barrier(partial(self._on_flushed, read))
         read.held.append((replica, attempts))
-        return self.timers.start(read.request["read"], self._node.now_ns + POLL_NS)
+        return self.timers.start(read.request.read, self._node.now_ns + POLL_NS)
 
     def on_deadline(self, now_ns: int) -> None:
         for id in self.timers.pop_due(now_ns):
@@ -110,28 +112,27 @@ class SqlSource(TimedComponent):
         if read.unflushed or not self._is_waiting(read):
             return
         node, request = self._node, read.request
-        self._forget(request["read"])
+        self._forget(request.read)
 
         def on_begun(ranges: dict[str, list[bytes]] | Failed) -> None:
             if isinstance(ranges, Failed):
                 return self._refuse(read, ranges.reason)
             if read.span is not None:
                 node.tracer.end(read.span, "")
-            begun = {"ranges": ranges, "map_version": node.map.map_version}
-            return read.reply({"type": "sql_begin", **begun})
+            return read.reply(SqlBegun({id: Ranges(own) for id, own in ranges.items()}, node.map.map_version))
 
-        lifetime_ms = min(request["lifetime_ms"], node.knobs.sql_timeout_ms) + GRACE_MS
-        node.query_disk(BeginRead(request["read"], request["groups"], lifetime_ms), on_begun)
+        lifetime_ms = min(request.lifetime_ms, node.knobs.sql_timeout_ms) + GRACE_MS
+        node.query_disk(BeginRead(request.read, request.groups, lifetime_ms), on_begun)
 
     def _is_waiting(self, read: _Beginning) -> bool:
-        return self._beginning.get(read.request["read"]) is read
+        return self._beginning.get(read.request.read) is read
 
     def _refuse(self, read: _Beginning, reason: str) -> None:
         if self._is_waiting(read):
-            self._forget(read.request["read"])
+            self._forget(read.request.read)
         if read.span is not None:
             self._node.tracer.end(read.span, "SHARD_UNAVAILABLE")
-        read.reply(refusal(reason))
+        read.reply(Refused(reason))
 
     def _forget(self, id: str) -> None:
         self.timers.stop(id)
@@ -139,21 +140,21 @@ class SqlSource(TimedComponent):
 
     # ---- scans ----
 
-    def on_fetch(self, request: dict[str, Any], reply: Reply, is_remote: bool = True) -> None:
+    def on_fetch(self, request: SqlFetch, reply: Reply[SqlChunk], is_remote: bool = True) -> None:
         """Read the next chunk of a scan. Raises MalformedRequest."""
-        if request["begins"] is not None:
-            check_bounds(request["begins"])
+        if request.begins is not None:
+            check_bounds(request.begins)
 
         def on_chunk(result: ScanChunk | Failed) -> None:
             if isinstance(result, Failed):
-                return reply(refusal(result.reason))
-            return reply({"type": "sql_fetch", "chunk": result.chunk, "ends_piece": result.ends_piece})
+                return reply(Refused(result.reason))
+            return reply(SqlChunk(result.chunk, result.ends_piece))
 
         bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
-        position = request["read"], request["scan"], request["number"]
-        read = ReadChunk(*position, bytes_max, request["begins"], is_remote)
+        position = request.read, request.scan, request.number
+        read = ReadChunk(*position, bytes_max, request.begins, is_remote)
         self._node.query_disk(read, on_chunk)
 
-    def on_end(self, request: dict[str, Any], _reply: Reply) -> None:
-        self._forget(request["read"])
-        self._node.query_disk(EndRead(request["read"]))
+    def on_end(self, request: SqlEnd) -> None:
+        self._forget(request.read)
+        self._node.query_disk(EndRead(request.read))

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Halt, Publish
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import encode_cbor, encode_json
-from bus_kv.protocol.messages import (
-    HEARTBEAT_REQUEST,
-    REPLIES,
-    Heartbeat,
-    ReplicaReport,
-    decode,
-    decode_heartbeat,
-    decode_suspicion,
-)
+from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.messages.events import decode_suspicion
+from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
+from bus_kv.protocol.messages.inbox import Hello, Present
 from bus_kv.protocol.shard_map import settings_of
 from bus_kv.protocol.status import Suspect
 from nodes.context import TimedComponent
@@ -27,7 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from bus_kv.core.machine import Received
-    from bus_kv.protocol.messages import Suspicion
+    from bus_kv.protocol.messages.base import Refused
+    from bus_kv.protocol.messages.events import Suspicion
     from bus_kv.protocol.shard_map import ShardMap
     from nodes.context import Context
     from nodes.replica import Replica
@@ -52,11 +48,8 @@ class Presence(TimedComponent):
         super().__init__(node)
         self._on_unique = on_unique
         self._sent_ns = 0
-        self._hello_correlation = 0
         self._has_joined = False
         """Whether a map has listed this node since the process started."""
-        self._roll_pending: dict[int, str] = {}
-        """Correlation -> node that has not replied to the roll call."""
         self._roll_beats: Beats = {}
         self._roll_callbacks: list[Callable[[Beats], None]] = []
 
@@ -80,23 +73,6 @@ class Presence(TimedComponent):
                 self.publish()
                 self.timers.start("heartbeat", now_ns + self.interval_ns)
 
-    def on_response(self, correlation: int, body: bytes | None) -> bool:
-        """Handle a reply to a hello or a roll call. Return False if it is neither."""
-        peer = self._roll_pending.pop(correlation, None)
-        if peer is None and correlation != self._hello_correlation:
-            return False
-        try:
-            if body is not None and peer is not None:
-                if not self._node.ignores(beat := decode_heartbeat(body)):
-                    self._roll_beats[peer] = beat
-            elif body is not None:
-                self._on_duplicate_process(decode(body, REPLIES))
-        except MalformedRequest as error:
-            self._node.drop("answer", error)
-        if peer is not None and not self._roll_pending:
-            self._end_roll()
-        return True
-
     # ---- one process per node id ----
 
     def start(self) -> None:
@@ -107,17 +83,16 @@ class Presence(TimedComponent):
     def say_hello(self) -> None:
         """Check whether another process runs under this node's id."""
         config = self._node.config
-        body = encode_cbor({"type": "hello", "run": config.run})
-        self._hello_correlation = self._node.request_node(config.id, body)
+        self._node.calls.ask(config.id, Hello(config.run), self._on_duplicate_process)
 
-    def _on_duplicate_process(self, reply: dict[str, Any]) -> None:
+    def _on_duplicate_process(self, reply: Present | Refused) -> None:
         """Halt if this process has to yield.
 
         A starting process yields to an older one. A running process yields to a newer one, which started while this
         one was paused or partitioned.
         """
         node, id, run = self._node, self._node.config.id, self._node.config.run
-        other_run = reply.get("run", run)
+        other_run = reply.run if isinstance(reply, Present) else run
         if node.is_running and other_run > run:
             node.add_effect(Halt(1, f"a newer process runs as node {id}; this one stops"))
         elif not node.is_running and other_run < run:
@@ -131,10 +106,19 @@ class Presence(TimedComponent):
         self._roll_callbacks.append(on_done)
         if len(self._roll_callbacks) > 1:
             return
-        self._roll_beats = {node.config.id: heartbeat_of(node, node.replicas.values())}
-        others = [id for id in sorted(node.map.nodes) if id != node.config.id]
-        self._roll_pending = {node.request_node(id, HEARTBEAT_REQUEST): id for id in others}
-        self.timers.start("roll", node.now_ns + (ROLL_CALL_TIMEOUT_NS if others else 0))
+        beats = self._roll_beats = {node.config.id: heartbeat_of(node, node.replicas.values())}
+        awaited = sorted(node.map.nodes.keys() - {node.config.id})
+
+        def on_body(id: str, body: bytes | None) -> None:
+            awaited.remove(id)
+            if body is not None and not node.ignores(beat := decode_heartbeat(body)):
+                beats[id] = beat
+            if not awaited and beats is self._roll_beats:
+                self._end_roll()
+
+        for id in awaited:
+            node.calls.send(id, HEARTBEAT_REQUEST, partial(on_body, id))
+        self.timers.start("roll", node.now_ns + (ROLL_CALL_TIMEOUT_NS if awaited else 0))
 
     def _end_roll(self) -> None:
         self.timers.stop("roll")

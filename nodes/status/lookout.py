@@ -10,18 +10,17 @@ A frozen node keeps its subscriptions until NATS drops it. Probes also tell it f
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import SendRequest
-from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages import PROBE, decode_heartbeat
+from bus_kv.protocol.messages.heartbeat import PROBE, decode_heartbeat
 from bus_kv.protocol.shard_map import NodeState
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import suspicion_of
 
 if TYPE_CHECKING:
-    from bus_kv.protocol.messages import Heartbeat
+    from bus_kv.protocol.messages.heartbeat import Heartbeat
     from nodes.context import Context
 
 SILENCE_NS = 100 * MILLISECOND_NS
@@ -31,8 +30,6 @@ NO_REPLY = "it draws requests, and its backups get no reply"
 
 @dataclass(slots=True)
 class Peer:
-    correlation: int
-    """All probes of a node share it, so a late reply counts too."""
     weights: dict[str, int] = field(default_factory=dict)
     wants_relays: bool = False
     heard_ns: int = 0
@@ -47,32 +44,26 @@ class Lookout:
         self._node = node
         self.peers: dict[str, Peer] = {}
         """The other nodes that NATS is assumed to deliver requests to."""
-        self.probed: dict[int, str] = {}
-        """`Peer.correlation` -> node."""
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         if beat.node not in self.peers:
             if beat.node not in self._node.map.nodes:
                 return
-            self.peers[beat.node] = Peer(correlation := self._node.next_correlation())
-            self.probed[correlation] = beat.node
+            self.peers[beat.node] = Peer()
         peer = self.peers[beat.node]
         peer.weights, peer.heard_ns, peer.probed_ns = beat.queue_weights, self._node.now_ns, 0
         peer.wants_relays = beat.wants_relays
 
-    def on_response(self, correlation: int, body: bytes | None) -> None:
+    def _on_probed(self, id: str, peer: Peer, body: bytes | None) -> None:
         """Handle the reply to a probe. Without responders the node is gone, and so are its subscriptions."""
-        node, id = self._node, self.probed[correlation]
-        if body is None:
-            del self.probed[correlation]
-            if group := self.peers.pop(id).followed_in:
-                node.add_effect(suspicion_of(node, id, group, "no responders"))
+        if self.peers.get(id) is not peer:
             return
-        try:
-            if (beat := decode_heartbeat(body)).node == id:
-                self.on_heartbeat(beat)
-        except MalformedRequest as error:
-            node.drop("answer", error)
+        if body is None:
+            del self.peers[id]
+            if peer.followed_in:
+                self._node.add_effect(suspicion_of(self._node, id, peer.followed_in, "no responders"))
+        elif (beat := decode_heartbeat(body)).node == id:
+            self.on_heartbeat(beat)
 
     def check(self) -> None:
         """Probe the watched nodes that are silent, and suspect a primary that has not replied. Call it regularly."""
@@ -92,7 +83,7 @@ class Lookout:
             if peer.followed_in and is_overdue and self._is_silent(peer):
                 node.add_effect(suspicion_of(node, id, peer.followed_in, NO_REPLY))
             peer.probed_ns = peer.probed_ns or node.now_ns
-            node.add_effect(SendRequest(peer.correlation, node.config.subjects.node_inbox(id), PROBE))
+            node.calls.send(id, PROBE, partial(self._on_probed, id, peer))
 
     def frozen(self) -> list[Peer]:
         """Return the nodes that get requests and do not answer them.

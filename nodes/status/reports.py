@@ -14,7 +14,7 @@ from nodes.status.readiness import why_not_ready
 
 if TYPE_CHECKING:
     from bus_kv.core.loads import Load
-    from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+    from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
     from bus_kv.protocol.public_map import ShardStatus
     from bus_kv.protocol.shard_map import Group, Member, Node
     from nodes.context import Context

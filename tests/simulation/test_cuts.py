@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.protocol.messages.cut import Drained, Stop
 from nodes.groups import cut as pauses
 from nodes.groups.cut import Pauses
 from nodes.kv.store import Store
@@ -38,7 +39,7 @@ def commits_are_not_drained(patch: pytest.MonkeyPatch) -> None:
         pause = self._pauses[group]
         if (reply := pause.on_drained) is not None:
             pause.on_drained = None
-            reply({"type": "drain", "pause": pause.name})
+            reply(Drained(pause.name))
         honest(self, group)
 
     honest = Pauses._check
@@ -53,9 +54,9 @@ def commits_go_on(patch: pytest.MonkeyPatch) -> None:
 def resumes_before_all_have_stopped(patch: pytest.MonkeyPatch) -> None:
     """A primary lets its writes continue as soon as it has taken its position."""
 
-    def on_stop(self: Pauses, fields: dict[str, Any], reply: Any) -> None:
-        honest(self, fields, reply)
-        if (pause := self._unbroken(fields)) and pause.point:
+    def on_stop(self: Pauses, request: Stop, reply: Any) -> None:
+        honest(self, request, reply)
+        if (pause := self._unbroken(request)) and pause.point:
             pause.replica.store.hold_back(None)
 
     honest = Pauses.on_stop

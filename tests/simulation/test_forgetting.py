@@ -10,7 +10,7 @@ import pytest
 from bus_kv.core.machine import AppendCompleted, Publish, Received
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, ShardMap, group_to_document, to_document
 from bus_kv.subjects import Subjects
 from coordinator.admin import recovery

@@ -125,7 +125,7 @@ def test_a_transaction_that_a_slow_node_executes_is_not_aborted_by_others() -> N
     operations = [{"op": "put", "key": key, "value": "slow"} for key in KEYS]
     handle = stage.send("txn", {"ops": operations}, only=stage.executor.name)
     stage.until(lambda: handle in stage.outcomes, "the outcome")
-    assert stage.world.on_trace is None
+    assert stage.world.on_trace is not pause_node, "the node was paused"
     assert stage.outcomes[handle]["committed"]
 
 

@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, NodeState, settings_of
 from coordinator.balance.balancer import AutoBalancer, with_balance
 from coordinator.balance.shards import with_factors
@@ -31,10 +32,11 @@ class World:
     def __init__(self, max_payload_bytes: int = 1 << 20) -> None:
         """Three nodes, and an empty s1 in g1."""
         self.map: ShardMap = a_map(a_group(created=1), a_shard())
-        self.view = ClusterView(ask=self._middle)
+        self.view = ClusterView()
+        self.ask: Any = self._middle
         self.idle_cores = 4.0
         self.copied = 0
-        self._growth = AutoBalancer(self.view, KNOBS, max_payload_bytes)
+        self._growth = AutoBalancer(self.view, lambda *call: self.ask(*call), KNOBS, max_payload_bytes)
         self._keys: dict[bytes, tuple[int, int]] = {}
         """Token -> bytes, operations per second."""
         self._tokens: list[bytes] = []
@@ -129,10 +131,10 @@ class World:
     def _between(self, start: bytes, end: bytes) -> list[bytes]:
         return self._tokens[bisect_left(self._tokens, start) : bisect_left(self._tokens, end)]
 
-    def _middle(self, _node: str, asked: dict[str, Any], then: Callable[[Any], None]) -> None:
-        tokens = self._between(asked["start"], asked["end"])
-        tokens = [token for token in tokens if self._keys[token][1] or not asked["by_load"]]
-        then({"key": tokens[len(tokens) // 2] if len(tokens) > 1 else None})
+    def _middle(self, _node: str, asked: FindMiddle, then: Callable[[Any], None]) -> None:
+        tokens = self._between(asked.start, asked.end)
+        tokens = [token for token in tokens if self._keys[token][1] or not asked.by_load]
+        then(Middle(tokens[len(tokens) // 2] if len(tokens) > 1 else None))
 
     def _execute(self, map: ShardMap) -> None:
         shards = {id: replace(s, group=s.to, to="") if s.to else s for id, s in map.shards.items()}

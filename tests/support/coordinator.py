@@ -9,7 +9,7 @@ from typing import Any
 from bus_kv.core.machine import Publish, Received, Responded, SendRequest, StoreCas, Stored, StoreGet
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import Group, Keyspace, Member, ShardMap, to_document
 from bus_kv.subjects import Subjects
 from coordinator.context import CoordinatorConfig

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import cbor2
 
-from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX
+from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,10 +6,12 @@ import json
 from dataclasses import replace
 from typing import Any
 
+from bus_kv.core.node_calls import NO_ANSWER
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.messages import Heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat
+from bus_kv.protocol.messages.shards import KeyCount
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, token_range
 from bus_kv.protocol.shard_map import Group, Shard, from_document, to_document
 from coordinator.admin.operations import Operations
@@ -35,12 +37,12 @@ class Cluster:
         self.handed: dict[str, HandOver] = {}
         self.keys = 0
         beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
-        self.view = ClusterView(beats, ask=self._count)
+        self.view = ClusterView(beats)
         self.view.settings = replace(self.view.settings, auto_balance=False)
-        self.admin = Admin(self.view, Operations(), Knobs(), MESSAGE_BYTES)
+        self.admin = Admin(self.view, self._count, Operations(), Knobs(), MESSAGE_BYTES)
 
     def _count(self, node: str, _question: Any, then: Any) -> None:
-        then(None if node in self.view.down else {"keys": self.keys})
+        then(NO_ANSWER if node in self.view.down else KeyCount(self.keys))
 
     def ask(self, verb: str, **fields: Any) -> list[Any]:
         """Start a request. Return the list that will receive its reply."""
@@ -60,8 +62,8 @@ class Cluster:
     def obey(self, *only: str) -> None:
         for group in waiting_groups(self.map):
             if group.primary not in self.view.down and (group.id in only or not only):
-                version, lose, gain, _ = order_for(group, self.map)["change"]
-                ranges = (self.logs.get(group.id, NO_TOKENS) - Ranges(lose)) | Ranges(gain)
+                version, lose, gain, _ = order_for(group, self.map).change
+                ranges = (self.logs.get(group.id, NO_TOKENS) - lose) | gain
                 self.logs[group.id] = ranges
                 history, handed = (generation_of(group, self.map), self.handed.get(group.id, HandOver()))
                 self.view.work.confirmed[group.id] = Confirmed(history, version, ranges, handed)

@@ -9,7 +9,9 @@ from bus_kv.core.disk import DiscardedRead, EntryRow, LogPage, Mark, ReplicaRow,
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes
-from bus_kv.protocol.messages import APPEND, NOTICES, check, to_wire
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.messages.base import Refused, to_wire
+from bus_kv.protocol.messages.replication import Ack, AppendEntries, Fetch, Noted, ReadIndex, RollbackEvent, RolledBack
 from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.shard_map import Group, GroupState, Member
 from nodes.kv.request import Request
@@ -42,12 +44,12 @@ class Node:
     row: ReplicaRow | None = None
     pending: list[tuple[list[Any], ReplicaRow | None]] = field(default_factory=list)
     tells: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
-    calls: list[tuple[str, dict[str, Any], Any]] = field(default_factory=list)
+    calls: list[tuple[str, Any, Any]] = field(default_factory=list)
     discarded: list[tuple[int, EntryRow]] = field(default_factory=list)
     """(position, entry) of the truncated entries that are not reported yet."""
     asked: list[tuple[Any, Any]] = field(default_factory=list)
     """Pending disk queries and their callbacks."""
-    events: list[dict[str, Any]] = field(default_factory=list)
+    events: list[RollbackEvent] = field(default_factory=list)
     """The events published on the bus."""
 
 
@@ -172,7 +174,7 @@ class Trio:
     def deliver(self, messages: list[dict[str, Any]], *names: str) -> None:
         for name in names:
             for message in messages:
-                self[name].follower.on_append(check(message, APPEND))
+                self[name].follower.on_append(shaped(message, AppendEntries))
 
     def answer(self, name: str) -> None:
         """Deliver a replica's outgoing messages."""
@@ -182,23 +184,23 @@ class Trio:
             if to not in self.nodes:
                 continue
             if fields["type"] == "ack":
-                self[to].on_acknowledgement(check(fields, NOTICES))
+                self[to].on_acknowledgement(shaped(fields, Ack))
             elif fields["type"] == "read_index":
-                self[to].follower.on_read_index(check(fields, NOTICES))
+                self[to].follower.on_read_index(shaped(fields, ReadIndex))
 
     def fetch(self, name: str) -> None:
         """Serve a replica's fetch requests from the other nodes' disks until none is left."""
         node = self.nodes[name]
-        fetches = [call for call in node.calls if call[1]["type"] == "fetch"]
+        fetches = [call for call in node.calls if isinstance(call[1], Fetch)]
         while fetches:
             node.calls.remove(fetches[0])
             to, fields, then = fetches[0]
-            source, after = self.nodes[to], fields["after"]
+            source, after = self.nodes[to], fields.after
             have = [(e.epoch, e.last) for e in source.log if e.last <= after[1] and e.epoch <= after[0]]
             rows = [entry for entry in source.log if not have or entry.last > after[1]]
             answer = LogPage(have[-1] if have else None, rows)
             reply_to_fetch(source.replica.log, source.replica.log.promised, after, then, answer)
-            fetches = [call for call in node.calls if call[1]["type"] == "fetch"]
+            fetches = [call for call in node.calls if isinstance(call[1], Fetch)]
 
     def read_discarded(self, name: str) -> None:
         """Serve the disk queries for truncated entries, after deleting those already reported."""
@@ -209,17 +211,17 @@ class Trio:
             node.discarded = [item for item in node.discarded if item[0] > query.reported]
             then([*node.discarded])
 
-    def tell_discarded(self, name: str) -> list[dict[str, Any]]:
+    def tell_discarded(self, name: str) -> list[Noted | Refused]:
         """Deliver a replica's rollback reports to the primary. The returned list receives the replies later."""
-        node, answers = self.nodes[name], list[dict[str, Any]]()
-        for to, fields, then in [c for c in node.calls if c[1]["type"] == "rolled_back"]:
+        node, answers = self.nodes[name], list[Noted | Refused]()
+        for to, fields, then in [c for c in node.calls if isinstance(c[1], RolledBack)]:
             node.calls.remove((to, fields, then))
 
-            def reply(answer: dict[str, Any], then: Any = then) -> None:
+            def reply(answer: Noted | Refused, then: Any = then) -> None:
                 answers.append(answer)
                 then(answer)
 
-            self[to].log_rollback(fields["entries"], reply)
+            self[to].log_rollback(fields.entries, reply)
         return answers
 
     def settle(self) -> None:

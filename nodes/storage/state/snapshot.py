@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.disk import Export, Load, SnapshotRead
+    from bus_kv.protocol.messages.snapshot import TableName
     from nodes.storage.state.layout import Position, Scope
 
 SECTION_BYTES = 8 << 20
@@ -34,7 +35,7 @@ SECTION_SEQS = 1024
 """Sections end at the last version of a lot, or of a run of this many seqs."""
 REMAINDERS_MAX = 6
 """Cached remainders, and thus the number of copies that can be read concurrently at full speed."""
-_ORDER = {
+_ORDER: dict[TableName, tuple[str, ...]] = {
     "kv": ("epoch", "seq"),
     "oplog": ("epoch", "seq"),
     "traces": ("epoch", "seq"),
@@ -55,7 +56,7 @@ _ROW_BYTES = {
 
 
 class _Cursor(NamedTuple):
-    table: str
+    table: TableName
     section: int
     sections: int
     """These two only indicate progress."""
@@ -136,7 +137,7 @@ class ChunkReader:
         filled = next(with_large(self._db, rows)) if name in IS_LARGE else rows  # large values end it early
         return filled, following if filled.num_rows == rows.num_rows else _after(cursor, filled)
 
-    def _section_ends(self, scope: Scope, copy: _Copy, name: str) -> list[Position]:
+    def _section_ends(self, scope: Scope, copy: _Copy, name: TableName) -> list[Position]:
         """Return the versions at which the sections of a table end, except for the last section."""
         if (copy, name) in self._ends:
             return self._ends[copy, name]

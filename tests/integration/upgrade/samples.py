@@ -12,16 +12,18 @@ import duckdb
 import msgspec.inspect as shape
 
 from bus_kv.protocol import batch as b
-from bus_kv.protocol import messages, sql
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.events import OperationEvent
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
-from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, RangesChange, ReplicaReport
+from bus_kv.protocol.messages import events, heartbeat, inbox
+from bus_kv.protocol.messages.base import NodeRequest, checked_group, replies_to
+from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.replication import NOTICES, AppendEntries
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, token_range
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange, checked_change, token_range
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import (
@@ -143,13 +145,11 @@ def _entries() -> dict[str, Sample]:
     return result | {
         "entry: opening": Sample(
             _entry(LogRecord(OPENING, group_to_document(GROUP))),
-            lambda body: messages.checked_group(_header(body)),
+            lambda body: checked_group(_header(body)),
             GROUP,
             decode_cbor,
         ),
-        "entry: ranges": Sample(
-            _entry(LogRecord(RANGES, change)), lambda body: messages.checked_change(_header(body)), change
-        ),
+        "entry: ranges": Sample(_entry(LogRecord(RANGES, change)), lambda body: checked_change(_header(body)), change),
         "entry: discarded": Sample(_entry(LogRecord(DISCARDED, lost)), _header, lost),
     }
 
@@ -203,8 +203,8 @@ def _positional() -> dict[str, Sample]:
         "token: range": RANGE.token_of(b"apple"),
         "token: hash": HASH.token_of(b"apple"),
         "fingerprint": t.fingerprint(DataRequest("txn", "default", None, None, batch)),
-        "probe": messages.PROBE,
-        "heartbeat request": messages.HEARTBEAT_REQUEST,
+        "probe": heartbeat.PROBE,
+        "heartbeat request": heartbeat.HEARTBEAT_REQUEST,
     }
     return {name: Sample(body, bytes, body) for name, body in fixed.items()} | {
         "held": Sample(held.encode(), t.read_held, held),
@@ -254,10 +254,7 @@ def _maps(format: int) -> dict[str, Sample]:
             json.dumps(to_document(map)).encode(), lambda text: from_document(json.loads(text)), map, json.loads
         ),
         "map: delta": Sample(
-            encode_json(delta(empty, map)),
-            lambda body: apply_delta(empty, messages.decode_change(body)),
-            map,
-            json.loads,
+            encode_json(delta(empty, map)), lambda body: apply_delta(empty, events.decode_change(body)), map, json.loads
         ),
         "map: public": Sample(
             encode_cbor(unshaped(map.public())),
@@ -290,26 +287,35 @@ def _heartbeats() -> dict[str, Sample]:
     )
     other = CoordinatorBeat("c1", "0.2.0", (1, 1), True)
     return {
-        "heartbeat: node": Sample(node.encode(), messages.decode_heartbeat, node, json.loads),
-        "heartbeat: coordinator": Sample(other.encode(), messages.decode_coordinator_beat, other, json.loads),
+        "heartbeat: node": Sample(node.encode(), heartbeat.decode_heartbeat, node, json.loads),
+        "heartbeat: coordinator": Sample(other.encode(), heartbeat.decode_coordinator_beat, other, json.loads),
     }
 
 
 # ---- shapes ----
 
-CHANNELS = {
-    "request": messages.NODE_REQUESTS,
-    "append": messages.APPEND,
-    "notice": messages.NOTICES,
-    "reply": messages.REPLIES,
-    "sql reply": sql.SQL_REPLIES,
+_ASKED = [kind for kind in inbox.TO_NODE.values() if issubclass(kind, NodeRequest)]
+_REPLIES = {tag: reply for request in _ASKED for tag, reply in replies_to(request).items()}
+CHANNELS: dict[str, dict[str, Any]] = {
+    "request": inbox.TO_NODE,
+    "append": {"append": AppendEntries},
+    "notice": NOTICES,
+    "reply": {tag: reply for tag, reply in _REPLIES.items() if not tag.startswith("sql_")},
+    "sql reply": {tag: reply for tag, reply in _REPLIES.items() if tag.startswith("sql_")},
 }
+_ON_THE_WIRE = {
+    Group: dict[str, Any],  # the map lists its fields
+    RangesChange: list[Any],  # a sample has its bytes
+    Ranges: list[bytes],
+    HandOver: tuple[int, str, str, list[bytes], int],
+}
+"""How the golden files describe the values that have a class of their own inside a message."""
 _OTHERS = {
     "map": ShardMap,
-    "delta": messages._Change,
+    "delta": events._Change,
     "heartbeat": Heartbeat,
     "coordinator": CoordinatorBeat,
-    "suspicion": messages.Suspicion,
+    "suspicion": events.Suspicion,
     "operation": OperationEvent,
     "step": t.Step,
 }
@@ -328,7 +334,16 @@ def shapes(folder: Path) -> dict[str, str]:
     return paths | numbers | dict(_columns(folder))
 
 
+def _on_the_wire(path: str, role: str, info: shape.Type) -> shape.Type:
+    if role == "optional" and isinstance(info, shape.UnionType):  # None is never sent
+        [info] = [own for own in info.types if not isinstance(own, shape.NoneType)]
+    if path == "request notices.items.*":  # the channel "notice" lists their fields
+        return shape.type_info(dict[str, Any])
+    return shape.type_info(own) if (own := _ON_THE_WIRE.get(getattr(info, "cls", object))) else info
+
+
 def _flatten(path: str, role: str, info: shape.Type) -> Iterator[tuple[str, str]]:
+    info = _on_the_wire(path, role, info) if path.startswith(tuple(CHANNELS)) else info
     kind = "TypedDict" if isinstance(info, shape.StructType) else type(info).__name__  # both are maps on the wire
     yield path, f"{role} {kind.removesuffix('Type')}"
     if isinstance(info, shape.StructType) and info.tag_field:

@@ -16,7 +16,7 @@ from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import CREATED, Batch, check_logged
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST, UnusableFormat, require_format
-from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat
+from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat
 from bus_kv.protocol.shard_map import NodeState, ShardMap, delta, stored_map, to_document
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.upgrade import summary_of

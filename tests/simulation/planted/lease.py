@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
 from bus_kv.core.machine import Received
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages import Ack, FromPrimary
+from bus_kv.protocol.messages.replication import Ack, FromPrimary
 from coordinator.groups.failover import Attempt
 from nodes.groups.failover import Takeover
 from nodes.node import NodeMachine
@@ -22,8 +22,9 @@ if TYPE_CHECKING:
     import pytest
 
     from bus_kv.core.machine import Event
+    from bus_kv.protocol.messages.base import Reply
+    from bus_kv.protocol.messages.failover import Seal, Sealed
     from bus_kv.protocol.shard_map import Group
-    from nodes.replication.local_log import Reply
 
 
 def no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,9 +41,9 @@ def a_second_seal_reports_no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member forgets its grants when it has reported them once."""
     on_seal = Takeover.on_seal
 
-    def forget(self: Takeover, fields: dict[str, Any], reply: Reply) -> None:
-        on_seal(self, fields, reply)
-        self._node.replicas[fields["record"].id].log.lease._granted_until_ns = 0
+    def forget(self: Takeover, seal: Seal, reply: Reply[Sealed]) -> None:
+        on_seal(self, seal, reply)
+        self._node.replicas[seal.record.id].log.lease._granted_until_ns = 0
 
     monkeypatch.setattr(Takeover, "on_seal", forget)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Flush, Flushed, Mark
 from bus_kv.protocol.entry import RANGES
-from bus_kv.protocol.messages import checked_change
+from bus_kv.protocol.ranges import checked_change
 from coordinator import view as cluster_view
 from coordinator.shards import hand_over, ranges
 from nodes.groups import snapshot
@@ -20,8 +20,7 @@ if TYPE_CHECKING:
     import pytest
 
     from bus_kv.protocol.entry import LogEntry
-    from bus_kv.protocol.messages import RangesChange
-    from bus_kv.protocol.ranges import Ranges
+    from bus_kv.protocol.ranges import Ranges, RangesChange
     from bus_kv.protocol.shard_map import ShardMap
     from nodes.replica import Replica
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from bus_kv.protocol.messages import checked_change
+from bus_kv.protocol.messages.shards import ChangeRanges
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import ShardState
 from coordinator import coordinator
@@ -34,12 +34,12 @@ def old_records_under_a_new_version(monkeypatch: pytest.MonkeyPatch) -> None:
 
     correct = ranges.order_for
 
-    def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
+    def order_for(group: Group, map: ShardMap) -> ChangeRanges:
         order = correct(group, map)
-        version, lose, gain, handed = checked_change(order["change"])
+        _, lose, gain, _ = order.change
         own = group.id, group.members[0]  # per run
         lose = before[own] = before.get(own, NO_TOKENS) | lose
-        return {**order, "change": [version, [*(lose - gain)], [*gain], handed]}
+        return ChangeRanges(order.group, order.begun, order.change._replace(lose=lose - gain))
 
     monkeypatch.setattr(ranges, "order_for", order_for)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.disk import Truncation
+from bus_kv.protocol.messages.failover import Seal, Sealed
 from bus_kv.protocol.shard_map import Configuration, Group, GroupState
 from coordinator import coordinator
 from coordinator.admin import recovery
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Load, ReplicaRow
     from bus_kv.core.machine import Stored
-    from bus_kv.protocol.messages import AppendEntries
+    from bus_kv.protocol.messages.replication import AppendEntries
     from bus_kv.protocol.shard_map import Member
     from coordinator.groups.roles import Roles
     from tests.simulation.simulator.disk import Disk
@@ -161,16 +162,16 @@ def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None
     """A seal report omits entries in flight, which are acknowledged later."""
     on_seal = Takeover.on_seal
 
-    def short(self: Takeover, fields: dict[str, Any], reply: Callable) -> None:
-        held = self._node.replicas.try_use(fields["record"].id)
+    def short(self: Takeover, seal: Seal, reply: Callable) -> None:
+        held = self._node.replicas.try_use(seal.record.id)
         durable = [e.end for e in held.log.tail.entries if e.end[1] <= held.log.durable_seq] if held else []
 
-        def tell(answer: dict[str, Any]) -> None:
-            if answer["type"] == "sealed" and held is not None:
-                answer["last"] = durable[-1] if durable else held.log.tail.base
+        def tell(answer: Any) -> None:
+            if isinstance(answer, Sealed) and held is not None:
+                answer.last = durable[-1] if durable else held.log.tail.base
             reply(answer)
 
-        on_seal(self, fields, tell)
+        on_seal(self, seal, tell)
 
     monkeypatch.setattr(Takeover, "on_seal", short)
 
@@ -213,8 +214,7 @@ def promise_forgotten_at_restart(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def newest_heartbeat_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     """The new primary opens with its own log instead of the longest one."""
-    open = Attempt._open_message
-    monkeypatch.setattr(Attempt, "_open_message", lambda self, to: {**open(self, to), "best": (0, 0)})
+    monkeypatch.setattr(Attempt, "newest_log", lambda _self, primary: (primary, (0, 0)))
 
 
 def read_from_the_tail(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.entry import OPENING, RANGES, decode_entry
 from bus_kv.protocol.logged import logged_in
-from bus_kv.protocol.messages import checked_change
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, checked_change
 from bus_kv.protocol.transactions import without
 from nodes.kv.locks import LockTable
 from nodes.kv.write import logged_writes

@@ -11,7 +11,8 @@ from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import CreateShardRequest, admin_request
 from bus_kv.protocol.codec import encode_cbor, encode_json
-from bus_kv.protocol.messages import Heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat
+from bus_kv.protocol.messages.shards import Middle
 from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, ShardMap
 from coordinator.admin.fields import range_of
 from coordinator.admin.operations import Operations
@@ -32,7 +33,8 @@ class Harness:
 
     def __init__(self) -> None:
         self.view = ClusterView()
-        self.admin = Admin(self.view, Operations(), Knobs(), 1 << 20)
+        self.ask_node: Any = lambda *_: None
+        self.admin = Admin(self.view, lambda *call: self.ask_node(*call), Operations(), Knobs(), 1 << 20)
         self.replies: list[Any] = []
 
     def ask(self, verb: str, *, map: ShardMap | None = None, **fields: Any) -> None:
@@ -169,7 +171,7 @@ def test_a_hash_keyspace_is_not_divided_at_keys(verb: str, fields: dict[str, Any
 @pytest.mark.parametrize(("policy", "names_key"), [("range", True), ("hash", False)])
 def test_splitting_an_empty_shard_suggests_a_key_only_for_policy_range(policy: str, names_key: bool) -> None:
     harness, map = Harness(), shard_map(policy=policy)
-    harness.view.ask = lambda _node, _question, then: then({"key": None})
+    harness.ask_node = lambda _node, _question, then: then(Middle(None))
     harness.ask("split", map=map, shard="s1")
     harness.admin.check(map, 1)
     (refusal,) = harness.replies

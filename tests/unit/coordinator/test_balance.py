@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from bus_kv.errors import MalformedRequest, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport, decode_heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import Group, Keyspace, Member, NodeState, ShardMap, stored_map, to_document
 from coordinator.balance import balancer

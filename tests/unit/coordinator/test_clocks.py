@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bus_kv.protocol.messages import Heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from coordinator.view import Clocks
 
 NOW_MS = 1_000_000_000

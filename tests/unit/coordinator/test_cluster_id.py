@@ -8,7 +8,7 @@ import pytest
 from bus_kv.core.machine import Publish, Received, Stored, StoreGet, Warn
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor, encode_json
-from bus_kv.protocol.messages import Heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import ShardMap, delta, to_document
 from bus_kv.subjects import Subjects
 from coordinator.coordinator import next_map

@@ -9,7 +9,7 @@ from coordinator.view import ClusterView
 
 
 def test_a_cut_is_void_if_the_store_has_lost_the_map_since_the_request() -> None:
-    cuts, empty = Cuts(ClusterView()), ShardMap()
+    cuts, empty = Cuts(ClusterView(), lambda *_: None), ShardMap()
     result = cuts.request()
     cuts.drive(empty, 0)
     assert isinstance(result(empty), ShardUnavailable)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.messages import Heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.settings import Settings
 from coordinator.groups.detector import QUARANTINE_MAX, Detector
 

@@ -7,7 +7,7 @@ import pytest
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, unshaped
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import Group, Member
 from coordinator.shards.layout import with_split
 from nodes.kv.ownership import SAMPLE_KEYS, KeySample

@@ -10,7 +10,7 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.codec import encode_cbor, unshaped
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, prefix_of, token_range
 from bus_kv.protocol.shard_map import ShardState
-from coordinator.shards.ranges import reported_ranges, waiting_groups
+from coordinator.shards.ranges import check_reported, waiting_groups
 from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, MESSAGE_BYTES, RIGHT, Cluster
 from tests.support.maps import PREFIX, WHOLE, a_group, a_shard, members_of
 
@@ -290,4 +290,4 @@ def test_creation_waits_for_all_logs_after_a_restore() -> None:
 @pytest.mark.parametrize("bounds", [ALL_TOKENS, (PREFIX, prefix_of(9, "range")), (b"\2", b"\3")])
 def test_impossible_ranges_do_not_become_shards(bounds: tuple[bytes, ...]) -> None:
     with pytest.raises(MalformedRequest):
-        reported_ranges([*bounds])
+        check_reported(Ranges(bounds))

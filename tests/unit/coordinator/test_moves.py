@@ -10,8 +10,10 @@ import pytest
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.events import OperationRecord, decode_operation
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport, checked_change
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
+from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, checked_change
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
 from coordinator.admin.operations import Operations
 from coordinator.coordinator import next_map
@@ -60,11 +62,11 @@ class Moving(Cluster):
         ]
         self.view.beats = {id: Heartbeat(id, "i", (1, "r"), groups=reports) for id in self.map.nodes}
 
-    def _answer(self, node: str, fields: dict[str, Any]) -> HandOver | None:
-        if fields["type"] == "part":
-            return self.parts.get((node, fields["number"]))
-        group = self.map.groups[fields["group"]]
-        _, lose, gain, handed = checked_change(fields["change"])
+    def _answer(self, node: str, request: AwaitPart | ChangeRanges) -> HandOver | None:
+        if isinstance(request, AwaitPart):
+            return self.parts.get((node, request.number))
+        group = self.map.groups[request.group]
+        _, lose, gain, handed = checked_change(request.change)
         if handed.number <= self.handed.get(group.id, NO_HAND_OVER).number:
             return self.handed[group.id]
         nodes = {member.node for member in group.members} - self.view.down
@@ -92,10 +94,11 @@ class Moving(Cluster):
         self.obey()
         self.hand_overs.drive(self.map)
         while self.sent:
-            node, fields, then = self.sent.pop(0)
-            handed = self._answer(node, fields)
-            reported = handed and [*handed[:3], [*handed.ranges], handed.epoch]
-            then({"type": fields["type"] if handed else "refused", "handed": reported})
+            node, request, then = self.sent.pop(0)
+            if (handed := self._answer(node, request)) is None:
+                then(Refused())
+            else:
+                then(PartStored(handed) if isinstance(request, AwaitPart) else RangesChanged(0, NO_TOKENS, handed))
 
     def settle(self) -> None:
         for _ in range(80):

@@ -8,6 +8,7 @@ import pytest
 
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.admin import AdminRequest, CreateKeyspaceRequest, MoveRequest
+from bus_kv.protocol.messages.shards import Middle
 from bus_kv.protocol.shard_map import Keyspace, NodeState
 from coordinator.balance.balancer import rebalance_plan
 from coordinator.balance.shards import expedite_spare_groups, pinned_shards
@@ -80,7 +81,7 @@ def test_whole_keyspaces_are_preferred_to_adjacent_shards() -> None:
 def test_a_shard_that_cannot_be_split_does_not_block_balancing() -> None:
     world = World()
     world.put(range(100), 10)
-    world.view.ask = lambda _node, _question, then: then({"key": None})
+    world.ask = lambda _node, _question, then: then(Middle(None))
     for id, zone in zip(("n1", "n2", "n3", "n4"), "aabc", strict=True):
         world.set_node(id, zone=zone)
     world.settle()

@@ -22,6 +22,7 @@ from bus_kv.core.machine import (
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
+from bus_kv.protocol.messages.failover import Opened, Sealed
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
@@ -52,7 +53,7 @@ from tests.support.slow import slow
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.messages import Heartbeat
+    from bus_kv.protocol.messages.heartbeat import Heartbeat
 
 
 def view_of(group: Group, *beats: Heartbeat) -> ClusterView:
@@ -91,7 +92,7 @@ def test_the_seal_quorum_intersects_every_majority(members: int, enough: int) ->
     attempt = Attempt(group, 0, 0)
     for i, member in enumerate(group.members):
         assert attempt.is_sealed is (i >= enough)
-        attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": [5, i]}, 0)
+        attempt.on_reply(member, Sealed("g1", 6, "t6", (5, i)), 0)
 
 
 @pytest.mark.parametrize(("survivor", "is_enough"), [(0, True), (1, False)])
@@ -100,18 +101,15 @@ def test_without_a_majority_sealing_the_old_primary_is_enough(survivor: int, is_
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
     attempt = Attempt(group, 0, 0)
-    attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": (5, 3)}, 0)
+    attempt.on_reply(member, Sealed("g1", 6, "t6", (5, 3)), 0)
     assert attempt.is_sealed is is_enough
 
 
 def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
     attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
     for member, last in ((MEMBERS[1], (4, 99)), (MEMBERS[2], (5, 3))):
-        fields = {"type": "sealed", "epoch": 6, "nonce": "t6", "last": last}
-        attempt.on_reply(member, fields, 0)
-    ((to, message),) = attempt.messages(0)
-    assert to == MEMBERS[1]
-    assert (message["best"], message["source"]) == ((5, 3), ["n3", "i3"])
+        attempt.on_reply(member, Sealed("g1", 6, "t6", last), 0)
+    assert attempt.newest_log(MEMBERS[1]) == (MEMBERS[2], (5, 3))
 
 
 @pytest.mark.parametrize(
@@ -125,15 +123,16 @@ def test_open_waits_for_the_longest_rest_unless_the_last_primary_is_sealed(
     group = role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 7, "t7")
     attempt = Attempt(replace(group, **changes), 0, 0)
     for i in sealed:
-        reply = {"type": "sealed", "epoch": 7, "nonce": "t7", "last": (5, 3), "lease_rest_ms": (0, 70, 30)[i]}
+        reply = Sealed("g1", 7, "t7", (5, 3), lease_rest_ms=(0, 70, 30)[i])
         attempt.on_reply(MEMBERS[i], reply, 0)
-    assert next(ms for ms in range(100) if attempt.messages(ms * MILLISECOND_NS)) == wait_ms
+    assert attempt.is_sealed
+    assert attempt.open_from_ns == wait_ms * MILLISECOND_NS
 
 
 def test_replies_for_another_attempt_are_ignored() -> None:
     attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
-    attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "nonce": "other", "last": [5, 3]}, 0)
-    attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "nonce": "t5"}, 0)
+    attempt.on_reply(MEMBERS[1], Sealed("g1", 6, "other", (5, 3)), 0)
+    attempt.on_reply(MEMBERS[1], Opened("g1", 5, "t5"), 0)
     assert not attempt.sealed
     assert not attempt.opened
 

@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState
 from coordinator.groups.failover import next_roles, nodes_to_poll
 from coordinator.groups.roles import Roles

@@ -11,8 +11,9 @@ from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import ABOVE_EPOCH_MAX
 from bus_kv.protocol.codec import encode_json, unshaped
-from bus_kv.protocol.messages import decode_change
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, Ranges
+from bus_kv.protocol.messages.events import decode_change
+from bus_kv.protocol.messages.shards import KeyCount
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
 from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, apply_delta, delta, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
@@ -31,9 +32,10 @@ class Cluster:
     def __init__(self, format: int = 2) -> None:
         nodes = nodes_of(members_of("n1 n2 n3")).values()
         self.map = a_map(a_group(), nodes=nodes, format=format)
-        self.view = ClusterView(ask=lambda _, __, reply: reply({"keys": 0}))
+        self.view = ClusterView()
+        count_none: Any = lambda _node, _request, reply: reply(KeyCount(0))  # noqa: E731
         self.view.settings = replace(self.view.settings, auto_balance=False)
-        self.admin = Admin(self.view, Operations(), Knobs(), 1 << 20)
+        self.admin = Admin(self.view, count_none, Operations(), Knobs(), 1 << 20)
         self.stalled: set[str] = set()
         self.history = [self.map]
         self.logs = {"g1": self.map.ranges_of(self.map.shards.values())}
@@ -53,7 +55,7 @@ class Cluster:
                 if group.state is not GroupState.ACTIVE and group.id not in self.stalled:
                     self.view.attempts.opened[group.id] = group.epoch, group.nonce
             for group in [g for g in waiting_groups(map) if g.id not in self.stalled]:
-                lose, gain = [Ranges(bounds) for bounds in order_for(group, map)["change"][1:3]]
+                _, lose, gain, _ = order_for(group, map).change
                 self.logs[group.id] = owned = (self.logs.get(group.id, NO_TOKENS) - lose) | gain
                 self.view.work.confirmed[group.id] = Confirmed(
                     generation_of(group, map), map.map_version, owned, NO_HAND_OVER
@@ -105,7 +107,7 @@ def test_invalid_requests_change_nothing(cluster: Cluster, verb: str, fields: An
 def test_a_staged_range_is_gained_only_above_the_epoch(cluster: Cluster) -> None:
     assert cluster.stage(A, "k", above_epoch=1000, group="g1")["shards"] == ["k-1"]
     orders = [
-        (group.epoch, order_for(group, map)["change"][2]) for map in cluster.history for group in waiting_groups(map)
+        (group.epoch, order_for(group, map).change.gain) for map in cluster.history for group in waiting_groups(map)
     ]
     assert {epoch > 1000 for epoch, gain in orders if gain} == {True}
     last_epoch = cluster.map.last_epoch

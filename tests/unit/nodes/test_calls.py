@@ -257,7 +257,7 @@ def test_a_write_that_waits_for_the_disk_delays_no_other_caller() -> None:
 )
 def test_only_requests_that_nats_passes_on_unchanged_are_relayed(changes: dict[str, Any], is_relayed: bool) -> None:
     node = Caller().node
-    node.weights._leader, node.weights.lookout.peers["n1"] = "n1", Peer(1, wants_relays=True, followed_in="g1")
+    node.weights._leader, node.weights.lookout.peers["n1"] = "n1", Peer(wants_relays=True, followed_in="g1")
     calls = structs.replace(Calls("get", "", [b"inbox"], [b'{"key":"a"}']), **changes)
     node.step(calls, 0)
     relays = [effect for effect in node.take_ready(0).effects if isinstance(effect, Relay)]

@@ -11,7 +11,7 @@ from bus_kv.core.disk import Append, Drop, EntryRow, Trim
 from bus_kv.core.machine import AppendCompleted, Received, Stored
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, ShardMap, delta, to_document
 from bus_kv.subjects import Subjects
 from coordinator.coordinator import next_map

@@ -12,6 +12,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import Codec, encode_cbor
+from bus_kv.protocol.messages.base import FetchPiece
 from bus_kv.protocol.replies import BatchResults
 from nodes.groups.requests import encode_fitting
 from nodes.groups.transport import KEPT_NS, Transport
@@ -57,10 +58,7 @@ def test_kept_replies_are_shared_and_bounded_in_size_and_time() -> None:
     transport, bodies = Transport(node), [bytes([i]) * 100 for i in range(12)]
 
     def kept(numbers: list[int]) -> list[bytes]:
-        replies: list[dict[str, Any]] = []
-        for number in numbers:
-            transport.on_piece_wanted({"number": number, "from": 0}, replies.append)
-        return [reply["piece"] for reply in replies if reply["piece"]]
+        return [piece for number in numbers if (piece := transport.piece(FetchPiece(number, 0)).piece)]
 
     numbers = [transport.keep(body) for body in bodies]
     assert {transport.keep(bodies[-1]) for _ in range(20)} == {numbers[-1]}

@@ -15,8 +15,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DELETE, GET, PUT, Batch, BatchReply
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.logged import read_write
-from bus_kv.protocol.messages import RangesChange
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, RangesChange
 from nodes.kv import dedup
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.core.machine import MaintenanceFailed, Publish, Received, Responded, SendRequest, Stored, StoreGet
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.messages import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
+from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.shard_map import Member, ShardMap, ShardState, to_document
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig

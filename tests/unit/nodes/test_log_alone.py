@@ -10,7 +10,7 @@ from bus_kv.core.disk import Mark
 from bus_kv.errors import OutcomeUnknown
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.entry import LogRecord
-from bus_kv.protocol.messages import Ack, Notice
+from bus_kv.protocol.messages.replication import Ack, Notice
 from bus_kv.protocol.shard_map import Group, GroupState
 from nodes.replication.local_log import Environment
 from nodes.replication.log import ReplicatedLog

@@ -11,8 +11,7 @@ from bus_kv.core.machine import Responded, Stored
 from bus_kv.errors import Overloaded, WrongShard
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.messages import RangesChange
-from bus_kv.protocol.ranges import NO_TOKENS, Ranges, token_range
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges, RangesChange, token_range
 from bus_kv.protocol.requests import ImportRequest, ScanRequest
 from bus_kv.protocol.shard_map import to_document
 from nodes.gateway.pages import Page

@@ -30,7 +30,6 @@ class Keys:
         """The result of each read: a version, None for an absent key, or a failure."""
 
     def submit(self, part: PendingBatch, now_ns: int) -> None:
-        assert part.batch is not None
         version = self.states.popleft()
         if isinstance(version, BusKVError):
             for whole, place in part.handles:

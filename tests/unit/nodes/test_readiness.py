@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import Configuration, GroupState, Member, NodeState
 from nodes.status.readiness import LAG_OPERATIONS_MAX, why_not_ready
 from tests.support.maps import a_group, a_map, nodes_of

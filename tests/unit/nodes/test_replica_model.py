@@ -20,8 +20,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.commands import TOUCH
-from bus_kv.protocol.messages import RangesChange
-from bus_kv.protocol.ranges import HASH_BYTES, NO_TOKENS, Ranges, token_range
+from bus_kv.protocol.ranges import HASH_BYTES, NO_TOKENS, Ranges, RangesChange, token_range
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.shard_map import Member
 from nodes.groups.requests import add_prefixes, strip_prefixes

@@ -10,7 +10,8 @@ from bus_kv.core.disk import Lookup
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.messages import APPEND, check
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.messages.replication import AppendEntries
 from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
@@ -94,7 +95,7 @@ def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> Non
     for value in (b"1", b"2", b"3"):
         trio.put("n1", b"k", value)
         for message in trio.messages("n1"):
-            log.follower.on_append(check(message, APPEND))
+            log.follower.on_append(shaped(message, AppendEntries))
         trio.fsync("n1")
         log.take_rows()
         log.on_durable()

@@ -9,8 +9,10 @@ import pytest
 from bus_kv.core.disk import EntryRow, LogPage
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.protocol.batch import BatchReply
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord
-from bus_kv.protocol.messages import NOTICES, check
+from bus_kv.protocol.messages.base import Message, to_wire
+from bus_kv.protocol.messages.replication import Ack, ReadIndex
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import Status
 from tests.simulation.planted import replication as planted
@@ -517,12 +519,12 @@ def test_a_broken_rule_makes_its_scenario_fail(plant: Any, story: Any, monkeypat
 @pytest.mark.parametrize(("begins", "expected"), [((3, 9), "trimmed"), ((4, 3), "trimmed"), ((2, 3), "elsewhere")])
 def test_a_fetch_before_the_start_of_the_log_gets_trimmed(trio: Trio, begins: tuple[int, int], expected: str) -> None:
     """This includes a later epoch at a lower seq, where "elsewhere" would cause an endless loop."""
-    replica, replies = trio.nodes["n1"].replica, list[dict[str, Any]]()
+    replica, replies = trio.nodes["n1"].replica, list[Message]()
     first, records = begins[1] + 1, [LogRecord(OPENING, {})]
     body = LogEntry("g1", begins[0], first, first, begins, 0, records).encode()
     page = LogPage(None, [EntryRow("g1", first, begins[0], body)])
     reply_to_fetch(replica.log, replica.log.promised, (3, 5), replies.append, page)
-    assert [answer["type"] for answer in replies] == [expected]
+    assert [to_wire(answer)["type"] for answer in replies] == [expected]
 
 
 def test_members_stagger_their_first_flush() -> None:
@@ -542,7 +544,7 @@ def test_an_acknowledgement_causes_work_only_if_it_releases_a_reply(trio: Trio) 
     trio.deliver(trio.messages("n1"), "n2", "n3")
     for name in ("n2", "n3"):
         trio.fsync(name)
-    acknowledged = [check(fields, NOTICES) for n in ("n2", "n3") for _, fields in trio.nodes[n].tells]
+    acknowledged = [shaped(fields, Ack) for n in ("n2", "n3") for _, fields in trio.nodes[n].tells]
     assert not primary.on_acknowledgement(acknowledged[0])
     assert replies == []
     trio.fsync("n1")
@@ -555,7 +557,7 @@ def test_an_acknowledgement_causes_work_only_if_it_releases_a_reply(trio: Trio) 
     trio.nodes["n2"].tells.clear()
     trio.fsync("n2")
     assert replies == []
-    assert primary.on_acknowledgement(check(trio.nodes["n2"].tells[-1][1], NOTICES))
+    assert primary.on_acknowledgement(shaped(trio.nodes["n2"].tells[-1][1], Ack))
     assert len(replies) == 1
 
 
@@ -564,6 +566,6 @@ def test_a_round_of_a_new_epoch_causes_work_on_a_backup(trio: Trio) -> None:
     trio.get("n1", b"k")
     trio.messages("n1")
     request = next(f for _, f in trio.nodes["n1"].tells if f["type"] == "read_index")
-    assert not trio["n2"].follower.on_read_index(check(request, NOTICES))
-    assert trio["n2"].follower.on_read_index(check({**request, "epoch": 2, "nonce": "t2"}, NOTICES))
+    assert not trio["n2"].follower.on_read_index(shaped(request, ReadIndex))
+    assert trio["n2"].follower.on_read_index(shaped({**request, "epoch": 2, "nonce": "t2"}, ReadIndex))
     assert trio["n2"].promised == (2, "t2")

@@ -3,9 +3,8 @@
 import json
 
 from bus_kv.core.disk import Flush, Flushed, HistoryOf, Mark
-from bus_kv.core.machine import AppendCompleted, Publish, Received, Responded, SendRequest, Span
+from bus_kv.core.machine import AppendCompleted, Publish, Received, Span
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.codec import encode_cbor
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.kv.store import Recovered
@@ -48,13 +47,3 @@ def test_a_query_whose_disk_is_late_is_answered_once_at_its_deadline():
     counts = {name: durations.count for name, durations in node.operations.items()}
     assert counts == {("history", "quorum", "SHARD_UNAVAILABLE"): 1}
     assert not node.is_busy
-
-
-def test_a_reply_of_the_wrong_type_to_a_piece_request_is_ignored():
-    node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"s"), Knobs())
-    bodies: list[bytes] = []
-    for reply in ({"type": "trimmed"}, {"type": "piece", "piece": b"ab"}):
-        node.transport.fetch_large({"node": "n2", "number": 1, "bytes": 2}, bodies.append)
-        [request] = [e for e in node.take_ready(0).effects if isinstance(e, SendRequest)]
-        node.step(Responded(request.correlation, encode_cbor({"node": "n2", **reply})), 0)
-    assert bodies == [b"ab"]

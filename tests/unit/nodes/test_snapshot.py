@@ -12,6 +12,7 @@ from bus_kv.core.disk import Failed, Flush, Flushed, Load, Mark, Trim
 from bus_kv.core.machine import AppendCompleted, Received
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.messages.base import decode, replies_to, to_wire
 from bus_kv.protocol.shard_map import Member
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
@@ -35,14 +36,17 @@ class Learner:
         self.node.map = a_map(last_epoch=1)
         self.node.now_ns = SECOND_NS
         self.calls: list[tuple[str, dict[str, Any], Any]] = []
-        self.node.transport.request = self._note_call  # type: ignore[assignment]
+        self.node.calls.ask = self._note_call  # type: ignore[method-assign]
         self.node.takeover.take_role(GROUP)
         self.replica = self.node.replicas.use("g1")
         self.replica.log.status = Status.FOLLOWING
         assert self.replica.log.is_learner
 
-    def _note_call(self, node: str, fields: dict[str, Any], then: Any) -> None:
-        self.calls.append((node, fields, then))
+    def _note_call(self, node: str, request: Any, on_reply: Any) -> None:
+        def then(fields: dict[str, Any]) -> None:
+            on_reply(decode(encode_cbor(fields), replies_to(request.__class__)))
+
+        self.calls.append((node, to_wire(request), then))
 
     def ask_for_snapshot(self) -> Any:
         self.node.membership.snapshots.start("g1", A)

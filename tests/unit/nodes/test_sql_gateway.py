@@ -8,7 +8,7 @@ import cbor2
 import pytest
 
 from bus_kv.core.disk import Failed, Feed, Sql
-from bus_kv.core.machine import Publish, RowsWanted, SendRequest
+from bus_kv.core.machine import Publish, Responded, RowsWanted, SendRequest
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import Codec
@@ -59,7 +59,7 @@ class Asker(Context):
     def begin(self, g1: list[bytes], g2: list[bytes], map_version: int = 1) -> None:
         begun = {"type": "sql_begin", "ranges": {"g1": g1, "g2": g2}, "map_version": map_version}
         for request in self.take(SendRequest):
-            self.sql.on_response(request.correlation, cbor2.dumps(begun))
+            self.calls.on_responded(Responded(request.correlation, cbor2.dumps(begun)))
 
     def scanned(self) -> dict[str, list[str]]:
         """Return the shards that each group is asked for."""
@@ -130,7 +130,7 @@ def test_a_map_that_may_lack_shards_is_not_used() -> None:
 def test_a_query_starts_over_when_a_scan_fails(body: bytes | None) -> None:
     node = Asker()
     node.begin(LOW, HIGH)
-    node.sql.on_response(node.take(SendRequest)[0].correlation, body)
+    node.calls.on_responded(Responded(node.take(SendRequest)[0].correlation, body))
     node.start_over()
     assert node.take(Sql)
 
@@ -138,7 +138,7 @@ def test_a_query_starts_over_when_a_scan_fails(body: bytes | None) -> None:
 def test_a_query_starts_over_when_a_primary_is_silent() -> None:
     node = Asker()
     node.begin(LOW, HIGH)
-    node.now_ns = node.sql.timers.next_ns
-    node.sql.on_deadline(node.now_ns)
+    node.now_ns = node.calls.timers.next_ns
+    node.calls.on_deadline(node.now_ns)
     node.start_over()
     assert node.take(Sql)

@@ -11,8 +11,7 @@ from bus_kv.core.disk import Flush
 from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.messages import RangesChange
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request

@@ -12,8 +12,7 @@ from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.messages import RangesChange
-from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges
+from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered

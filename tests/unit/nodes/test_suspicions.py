@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.messages import Ack
+from bus_kv.protocol.messages.replication import Ack
 from bus_kv.protocol.shard_map import Member
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig

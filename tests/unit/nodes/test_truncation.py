@@ -11,6 +11,7 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import DISCARDED, decode_entry
 from bus_kv.protocol.logged import logged_in
+from bus_kv.protocol.messages.replication import Noted, RollbackEvent
 from nodes.storage import log as log_module
 from nodes.storage.log import NodeLog
 from tests.support.maps import PREFIX, WHOLE
@@ -61,10 +62,10 @@ def test_a_rollback_is_recorded_in_every_log_and_announced() -> None:
     replies = trio.tell_discarded("n1")
     assert (replies, trio.nodes["n1"].events) == ([], [])  # not before it is committed
     trio.settle()
-    assert replies == [{"type": "noted", "lost": [0]}]
+    assert replies == [Noted([0])]
     for name in ("n1", "n2", "n3"):
         assert rolled_back_in(trio, name) == [((1, lost.last), b"lost")]
-    event = {"group": "g1", "type": "rolled_back", "node": "n1", "epoch": 2, "versions": [(1, lost.last)], "count": 1}
+    event = RollbackEvent("g1", "rolled_back", "n1", epoch=2, versions=[(1, lost.last)], count=1)
     assert trio.nodes["n1"].events == [event]
     trio.read_discarded("n1")
     assert trio.nodes["n1"].discarded == []
@@ -108,7 +109,7 @@ def test_a_committed_entry_is_not_reported_as_lost() -> None:
     committed = [row for row in node.log if row.epoch == 1 and any(logged_in(decode_entry(row.body)))]
     node.discarded[:] = [(1, committed[0])]
     trio.read_discarded("n1")
-    assert trio.tell_discarded("n1") == [{"type": "noted", "lost": []}]
+    assert trio.tell_discarded("n1") == [Noted([])]
     assert node.events == []
     assert rolled_back_in(trio, "n2") == []
 

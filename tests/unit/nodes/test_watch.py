@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 
 from bus_kv.client.watch import Watch
 from bus_kv.core.disk import ChangesRead, Drop, Mark, Origin
-from bus_kv.protocol.messages import RangesChange
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
 from tests.support.maps import WHOLE, a_group, a_map, a_node

@@ -3,7 +3,7 @@
 import pytest
 
 from bus_kv.errors import CODES, BusKVError, Conflict, ConsistencyNotMet, Internal, from_body
-from bus_kv.protocol.messages import failure_headers
+from bus_kv.protocol.replies import failure_headers
 
 DEFINITE = {
     "MALFORMED_REQUEST": 400,

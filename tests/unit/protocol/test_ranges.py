@@ -4,6 +4,7 @@ from itertools import combinations, product
 
 import pytest
 
+from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.ranges import (
     ALL_TOKENS,
     KEYSPACE_NUMBER_MAX,
@@ -27,14 +28,14 @@ def test_union_difference_and_intersection_are_those_of_sets() -> None:
     for one, other in product(EVERY, repeat=2):
         a, b = points_in(*one.pairs), points_in(*other.pairs)
         for ranges, points in ((one | other, a | b), (one - other, a - b), (one & other, a & b)):
-            assert ranges.is_valid, (one, other)
+            assert Ranges.from_wire([*ranges]) == ranges, (one, other)
             assert points_in(*ranges.pairs) == points, (one, other)
 
 
 def test_pairs_may_be_empty_overlap_and_come_in_any_order() -> None:
     for a, b, c, d in product(POINTS, repeat=4):
         ranges = Ranges.of([(a, b), (c, d)])
-        assert ranges.is_valid
+        assert Ranges.from_wire([*ranges]) == ranges
         assert points_in(*ranges.pairs) == points_in((a, b), (c, d))
 
 
@@ -50,7 +51,8 @@ def test_membership_matches_that_of_sets() -> None:
 
 @pytest.mark.parametrize("bounds", [b"a", b"ba", b"aa", b"abbc"])
 def test_bounds_are_pairs_that_ascend(bounds: bytes) -> None:
-    assert not Ranges([bytes([bound]) for bound in bounds]).is_valid
+    with pytest.raises(MalformedRequest):
+        Ranges.from_wire([bytes([bound]) for bound in bounds])
 
 
 def test_a_token_contains_its_key_and_lies_only_in_its_keyspace() -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.format import FORMATS
-from bus_kv.protocol.messages import decode_change
+from bus_kv.protocol.messages.events import decode_change
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import (

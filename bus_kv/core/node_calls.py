@@ -1,0 +1,137 @@
+"""The requests that a server has sent to the inboxes of nodes, and their replies."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import takewhile
+from typing import TYPE_CHECKING, NamedTuple
+
+from bus_kv.core.machine import SendRequest
+from bus_kv.core.timers import Timers
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.messages.base import FetchPiece, Large, Piece, Refused, decode, encode, replies_to
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Protocol
+
+    from bus_kv.core.machine import Effect, Responded
+    from bus_kv.errors import BusKVError
+    from bus_kv.protocol.messages.base import NodeRequest, R, Reply
+    from bus_kv.subjects import Subjects
+
+    class Server(Protocol):
+        now_ns: int
+
+        def next_correlation(self) -> int: ...
+        def add_effect(self, effect: Effect, /) -> None: ...
+        def drop(self, kind: str, error: BusKVError, /) -> None: ...
+        def on_unreachable(self, node: str, /) -> None:
+            """NATS has reported that nobody listens on the inbox of this node."""
+
+
+NO_ANSWER = Refused("it does not answer")
+"""What `NodeCalls.call` passes on after a timeout. Compare with `is`."""
+
+
+class _Sent(NamedTuple):
+    at_ns: int
+    on_body: Callable[[bytes | None], None]
+
+
+class _Timed(NamedTuple):
+    node: str
+    number: int
+    on_done: Callable[[Refused], None]
+
+
+class NodeCalls:
+    """Matches replies to requests. The server passes it each `Responded`, and runs its timers.
+
+    A callback gets only a valid reply of the type that its request declares, or `Refused`. It may raise
+    MalformedRequest for a reply that makes no sense. Such replies are counted and dropped.
+    """
+
+    def __init__(self, server: Server, subjects: Subjects, forget_after_ns: int) -> None:
+        """A reply that takes longer than `forget_after_ns` may be ignored. Some never arrive."""
+        self._server, self._subjects, self._forget_after_ns = server, subjects, forget_after_ns
+        self._sent: dict[int, _Sent] = {}
+        """By correlation, oldest first."""
+        self.timers: Timers[_Timed] = Timers()
+        self._count = 0
+
+    def send(self, node: str, body: bytes, on_body: Callable[[bytes | None], None]) -> None:
+        """Send an encoded request. `on_body` gets the reply as it is, or None for "no responders"."""
+        server, sent = self._server, self._sent
+        for late in [*takewhile(lambda c: sent[c].at_ns + self._forget_after_ns <= server.now_ns, sent)]:
+            del sent[late]
+        correlation = server.next_correlation()
+        sent[correlation] = _Sent(server.now_ns, on_body)
+        server.add_effect(SendRequest(correlation, self._subjects.node_inbox(node), body))
+
+    def ask(self, node: str, request: NodeRequest[R], on_reply: Reply[R]) -> None:
+        """Send a request that the caller repeats by itself. Without a reply, `on_reply` is not called."""
+        self.send(node, encode(request), partial(self._on_body, node, request, on_reply))
+
+    def call(self, node: str, request: NodeRequest[R], on_done: Reply[R], timeout_ns: int) -> None:
+        """Send a request, and call `on_done` exactly once: with the reply, or with NO_ANSWER after the timeout."""
+        number = self._count = self._count + 1
+        self.timers.start(number, self._server.now_ns + timeout_ns, _Timed(node, number, on_done))
+
+        def end(reply: R | Refused) -> None:
+            if self.timers.stop(number):
+                on_done(reply)
+
+        def on_body(body: bytes | None) -> None:
+            try:
+                self._on_body(node, request, end, body)
+            except MalformedRequest:
+                end(Refused("its reply is malformed"))
+                raise
+
+        self.send(node, encode(request), on_body)
+
+    def give_up(self, node: str, outcome: Refused = NO_ANSWER) -> None:
+        """End the calls to a node now, because their timeouts are certain."""
+        for timed in self.timers.items():
+            if timed.node == node and self.timers.stop(timed.number):
+                timed.on_done(outcome)
+
+    @property
+    def is_busy(self) -> bool:
+        return len(self.timers) > 0
+
+    def on_deadline(self, now_ns: int) -> None:
+        for timed in self.timers.pop_due(now_ns):
+            timed.on_done(NO_ANSWER)
+
+    def on_responded(self, event: Responded) -> bool:
+        """Pass a reply to its callback. Return False if the request is not in this table."""
+        sent = self._sent.pop(event.correlation, None)
+        try:
+            if sent is not None:
+                sent.on_body(event.body)
+        except MalformedRequest as error:
+            self._server.drop("answer", error)
+        return sent is not None
+
+    def _on_body(self, node: str, request: NodeRequest[R], on_reply: Reply[R], body: bytes | None) -> None:
+        if body is None:
+            self._server.on_unreachable(node)
+        elif isinstance(reply := decode(body, replies_to(request.__class__)), Large):
+            self._fetch(reply, b"", partial(self._on_body, node, request, on_reply))
+        else:
+            on_reply(reply)
+
+    def _fetch(self, large: Large, have: bytes, on_body: Callable[[bytes], None]) -> None:
+        """Fetch the rest of a reply that exceeds a message."""
+
+        def on_piece(reply: Piece | Refused) -> None:
+            if isinstance(reply, Refused) or not reply.piece:
+                return
+            if len(body := have + reply.piece) >= large.bytes:
+                on_body(body)
+            else:
+                self._fetch(large, body, on_body)
+
+        self.ask(large.node, FetchPiece(large.number, len(have)), on_piece)

@@ -1,0 +1,63 @@
+"""The messages by which a learner copies the primary's state, chunk by chunk (nodes/groups/snapshot.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+
+from bus_kv.protocol.codec import Count, Position, Text, TimeMs
+from bus_kv.protocol.messages.base import FromReplica, Message
+from bus_kv.protocol.messages.replication import Trimmed
+from bus_kv.protocol.ranges import HandOver, Ranges
+
+TableName: TypeAlias = Literal["kv", "oplog", "traces", "txns", "forgotten", "requests", "clients"]
+ChunkCursor: TypeAlias = tuple[TableName, Count, Annotated[int, Meta(gt=0, le=2**31)], Sequence[Any] | None]
+"""The start of a chunk: a table, the index and the number of its sections, and the last row before the chunk."""
+
+
+class WireMark(Struct):
+    """A `Mark` (core/disk.py), with the bounds that a field from another node has to keep."""
+
+    epoch: Count
+    last: Count
+    time_ms: TimeMs
+    keys: Count
+    data_bytes: Count
+    lineage: list[Position]
+    ranges: Ranges
+    ranges_version: Count
+    created: Count
+    held: bytes
+    set_back: list[tuple[Count, TimeMs, list[bytes]]]
+    handed: HandOver
+    inherited: list[tuple[Count, Count, Count, bool, Count]]
+    origins: list[tuple[bytes, bytes, Count, Position, Position]]
+    whole_seq: Count
+
+
+class SnapshotChunk(Message, tag="chunk"):
+    mark: WireMark
+    """The mark of the source's state when the request arrived."""
+    table: str
+    chunk: bytes
+    checksum: Count
+    """CRC-32 of `chunk`."""
+    place: ChunkCursor | None
+    """The start of the next chunk; None after the last."""
+    parts: list[Text]
+    """Parts that the group has handed over and the source still stores."""
+
+
+class FetchChunk(FromReplica[SnapshotChunk | Trimmed], tag="snapshot"):
+    """A learner asks the primary for the next chunk. `Trimmed` means that the part is gone."""
+
+    incarnation: Text
+    """The primary's disk."""
+    last: Position | None
+    """The position of the first chunk's mark. Later writes are omitted, because they follow in the log."""
+    part: Text
+    """The part to fetch; empty for the group itself."""
+    place: ChunkCursor | None
+    """None for the first chunk."""

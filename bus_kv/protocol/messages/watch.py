@@ -1,0 +1,49 @@
+"""The requests of a gateway that serves a watch to a member of a group (nodes/gateway/DESIGN.md)."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+from bus_kv.protocol.codec import Count, Position, TimeMs
+from bus_kv.protocol.messages.base import Message, NodeRequest
+from bus_kv.protocol.watch import Read, Segment, Wait
+
+
+class KeyChange(Struct, kw_only=True, omit_defaults=True, gc=False):
+    """One change, as the client gets it."""
+
+    op: Literal["put", "delete", "expire"]
+    key: bytes
+    value: bytes | None = None
+    version: Position
+    time: TimeMs | None = None
+    """Log time of the write. A value from the first pages of a watch has none."""
+    expires_at: Count | None = None
+    details: dict[str, str | None] | None = None
+
+
+class KeyChanges(Message, tag="changes"):
+    changes: list[KeyChange]
+    segments: list[Segment]
+    """The segments of the read at their new points."""
+    lag_ms: Count
+    """0 if the read has reached the end of the log."""
+    lost: str = ""
+    """The reason why the read cannot continue without a gap. `segments` are then the points after the gap."""
+    since: TimeMs | None = None
+    """The time at which the gap ends, if retention has made it."""
+
+
+class ReadChanges(NodeRequest[KeyChanges], tag="changes"):
+    read: Read
+
+
+class Woken(Message, tag="woken"):
+    quiet: Position
+    """The position up to which the keys have not changed."""
+
+
+class AwaitChange(NodeRequest[Woken], tag="wait"):
+    wait: Wait
