@@ -36,7 +36,6 @@ from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
 from nodes.groups.hand_over import lacks_part
 from nodes.kv.store import Recovered
-from nodes.memory import Budget
 from nodes.metrics import CpuMeter, readings, usage
 from nodes.node import NodeMachine
 from nodes.storage.log import DiskError, NodeLog
@@ -292,20 +291,8 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
             _check_parts(node_log, row.group, {})
         aside = set_aside(options.data)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
-    knobs, budget = options.knobs, Budget.of(options.knobs)
-    return StateStore(
-        options.data,
-        node_log.incarnation,
-        memory_mb=budget.duckdb_mb,
-        oplog_keep_s=knobs.oplog_keep_s,
-        oplog_keep_bytes=knobs.oplog_keep_mb << 20,
-        dedup_window_ms=knobs.dedup_window_ms,
-        clients_max=knobs.dedup_clients_max,
-        checkpoint_interval_s=knobs.checkpoint_interval_s,
-        sql_memory_mb=budget.sql_mb,
-        can_replay=partial(_can_replay, node_log),
-        format=lambda: node_log.format,
-    )
+    can_replay = partial(_can_replay, node_log)
+    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, lambda: node_log.format)
 
 
 def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:

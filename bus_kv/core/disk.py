@@ -6,7 +6,6 @@ Most are a `DiskQuery`, which declares its result. Results with many rows have p
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
@@ -189,12 +188,7 @@ class Origin(NamedTuple):
 
 def clipped_origins(origins: Sequence[Origin], ranges: Ranges) -> list[Origin]:
     """Return the parts of the origins that lie in these ranges."""
-    clipped = []
-    for origin in origins:
-        first, last = bisect_right(ranges, origin.start), bisect_left(ranges, origin.end)
-        bounds = [origin.start] * (first % 2) + [*ranges[first:last]] + [origin.end] * (last % 2)
-        clipped += [origin._replace(start=start, end=end) for start, end in Ranges(bounds).pairs]
-    return clipped
+    return [o._replace(start=start, end=end) for o in origins for start, end in ranges.clipped(o.start, o.end).pairs]
 
 
 class Forgotten(NamedTuple):

@@ -6,16 +6,13 @@ Span ids derive from the machine's secret, so a run is reproducible and differen
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import Span
-from bus_kv.errors import BusKVError
 from bus_kv.protocol.codec import split_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-
-Result = TypeVar("Result")
 
 LINKS_MAX = 128
 """Links per span, as in OpenTelemetry's SDK."""
@@ -54,14 +51,3 @@ class Tracer:
         whole = self.add(name, [], attributes, starts_ns[0], end_ns)
         for phase, start_ns, next_ns in zip(begins_ns, starts_ns, [*starts_ns[1:], end_ns], strict=True):
             self.add(phase, [whole.context], attributes, start_ns, next_ns)
-
-    def ending(
-        self, span: Span, respond: Callable[[Result | BusKVError], None]
-    ) -> Callable[[Result | BusKVError], None]:
-        """Wrap `respond` so that it also ends the span."""
-
-        def answer(result: Result | BusKVError) -> None:
-            respond(result)
-            self.end(span, result.code if isinstance(result, BusKVError) else "")
-
-        return answer

@@ -95,6 +95,11 @@ class Ranges(tuple[bytes, ...]):
         at = bisect_right(self, start)
         return end <= start or (at % 2 == 1 and end <= self[at])
 
+    def clipped(self, start: bytes, end: bytes) -> Ranges:
+        """Return the part of the set in [start, end), which must not be empty. This is much faster than `&`."""
+        first, last = bisect_right(self, start), bisect_left(self, end)
+        return Ranges([start] * (first % 2) + [*self[first:last]] + [end] * (last % 2))
+
     def __or__(self, other: Ranges) -> Ranges:
         return Ranges.of([*self.pairs, *other.pairs]) if other else self
 

@@ -14,7 +14,7 @@ from itertools import cycle, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.core.disk import HEAD, NEVER_MS, Unread
+from bus_kv.core.disk import HEAD, NEVER_MS, Record, Unread
 from bus_kv.protocol.batch import CREATED, DELETED
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from nodes.kv.index import Head
 
 
-Record: TypeAlias = tuple[bytes, int, int, int | None]
 Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
 """A record, with or without its value."""
 Writes: TypeAlias = dict[bytes, Record | None]

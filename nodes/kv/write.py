@@ -34,10 +34,11 @@ from nodes.kv.read import fit_values
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
+    from bus_kv.core.disk import Record
     from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.commands import Command
     from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.table import Known, Record, Writes
+    from nodes.kv.table import Known, Writes
 
 
 SETTLE_BYTES = KEY_BYTES_MAX + 1024

@@ -254,13 +254,6 @@ def between(first: tuple[int, int], last: tuple[int, int], seq: str = "seq") -> 
     return f"{epochs} AND (epoch > {first[0]} OR {seq} >= {first[1]}) AND {up_to(last, seq)}"
 
 
-def in_range(start: bytes, end: bytes | None, key: str = "key") -> tuple[str, list[Any]]:
-    """Return the condition for the keys in [start, end), and its parameters."""
-    if end is None:
-        return f"{key} >= ?", [start]
-    return f"{key} >= ? AND {key} < ?", [start, end]
-
-
 def held_in(body: bytes) -> list[list[Any]]:
     """Decode `Mark.held` into the columns of HELD, with one row per operation that awaits a decision."""
     rows = []

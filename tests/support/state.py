@@ -11,6 +11,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import cbor2
 
@@ -33,15 +34,17 @@ from bus_kv.core.disk import (
     Sql,
 )
 from bus_kv.core.machine import Checkpointed, MaintenanceFailed, RowsWanted
+from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
 from nodes.storage.state.file import STATE_NAME, _create
 from nodes.storage.state.layout import EMPTY_SCOPE
 from nodes.storage.state.snapshot import encode_rows, rows_of
-from nodes.storage.state.store import StateStore
+from nodes.storage.state.store import CHECKPOINT_WAL_BYTES, StateStore
 from nodes.storage.state.values import IS_LARGE, with_large
 from nodes.storage.state.views import Scans
 from tests.simulation.simulator.state import stored_runs
@@ -58,12 +61,20 @@ def tokens(*keys: bytes) -> list[bytes]:
     return [PREFIX + key for key in keys]
 
 
-def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any) -> StateStore:
-    defaults = {"oplog_keep_s": 1e9, "oplog_keep_bytes": 1 << 50, "dedup_window_ms": 10**12}
+def open_state(
+    directory: Path,
+    incarnation: str = INCARNATION,
+    can_replay: Any = None,
+    format: Callable[[], int] = lambda: FORMAT,
+    checkpoint_wal_bytes: int = CHECKPOINT_WAL_BYTES,
+    **knobs: Any,
+) -> StateStore:
+    defaults = Knobs(duckdb_memory_mb=768, oplog_keep_s=1e9, oplog_keep_mb=1 << 30, dedup_window_ms=10**12)
     if incarnation == INCARNATION and not any(directory.glob("*")):
         directory.mkdir(parents=True, exist_ok=True)
         (directory / STATE_NAME).write_bytes(_new_file())
-    return StateStore(directory, incarnation, **{**defaults, **settings})
+    with patch("nodes.storage.state.store.CHECKPOINT_WAL_BYTES", checkpoint_wal_bytes):
+        return StateStore(directory, incarnation, replace(defaults, **knobs), can_replay, format)
 
 
 @cache

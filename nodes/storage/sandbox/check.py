@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from bus_kv.errors import SqlFailed, SqlRefused
 from bus_kv.protocol.sql import CLUSTER_VIEWS
 from nodes.storage import schema as state_schema
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterable
 
     from duckdb import DuckDBPyConnection
 
@@ -115,56 +116,41 @@ FUNCTIONS = _words(
 list_resize, the scalar range), or with quadratic cost (levenshtein and similar)."""
 
 
-class SqlRefused(Exception):
-    """A query produced no result. `code` is SQL_REFUSED (not allowed) or SQL_FAILED (allowed, but failed)."""
-
-    def __init__(self, code: str, message: str) -> None:
-        super().__init__(message)
-        self.code = code
-        self.message = message
-
-
-def refused(message: str) -> SqlRefused:
-    return SqlRefused("SQL_REFUSED", message)
-
-
 def too_complex() -> SqlRefused:
-    return refused("the query is too complex: use fewer joins, CTEs, aliases of aliases, nesting")
+    return SqlRefused("the query is too complex: use fewer joins, CTEs, aliases of aliases, nesting")
 
 
-def too_slow(sql: Sql) -> SqlRefused:
-    message = f"the query took longer than {sql.timeout_ms} ms: read less, by shard, key or seq"
-    return SqlRefused("SQL_FAILED", message)
+def too_slow(sql: Sql) -> SqlFailed:
+    return SqlFailed(f"the query took longer than {sql.timeout_ms} ms: read less, by shard, key or seq")
 
 
-def too_large(limit: str) -> SqlRefused:
-    return SqlRefused("SQL_FAILED", f"the result is larger than {limit}: add LIMIT or aggregate")
+def too_large(limit: str) -> SqlFailed:
+    return SqlFailed(f"the result is larger than {limit}: add LIMIT or aggregate")
 
 
-def out_of_memory() -> SqlRefused:
-    message = "the query needs more memory than the node has for it: read fewer rows"
-    return SqlRefused("SQL_FAILED", message)
+def out_of_memory() -> SqlFailed:
+    return SqlFailed("the query needs more memory than the node has for it: read fewer rows")
 
 
 def check(cursor: DuckDBPyConnection, query: str) -> tuple[str, list[str]]:
     """Return the query's single statement without trailing semicolons, and the views that it names.
 
-    Raises SqlRefused if it may not run.
+    Raises SqlRefused if it may not run, and SqlFailed if it does not parse.
     """
     if len(query) > TEXT_CHARS_MAX:
-        raise refused(f"the query is longer than {TEXT_CHARS_MAX} characters: shorten it")
+        raise SqlRefused(f"the query is longer than {TEXT_CHARS_MAX} characters: shorten it")
     if sum(map(query.count, "([{")) > BRACKETS_MAX:
-        raise refused(f"the query has more than {BRACKETS_MAX} opening brackets: shorten it")
+        raise SqlRefused(f"the query has more than {BRACKETS_MAX} opening brackets: shorten it")
     if "\0" in query:
-        raise refused("the query contains a NUL character: remove it")
+        raise SqlRefused("the query contains a NUL character: remove it")
     explained = re.match(r"\s*explain\s+(analy[sz]e\b)?", query, re.IGNORECASE)
     if explained and explained[1]:
-        raise refused("EXPLAIN ANALYZE is not allowed: use EXPLAIN")
+        raise SqlRefused("EXPLAIN ANALYZE is not allowed: use EXPLAIN")
     # Only a SELECT can be serialized, so EXPLAIN must be followed directly by one, without options.
     text = _without_semicolon(cursor, query[explained.end() :] if explained else query)
     statements = _statements(cursor, text)
     if len(statements) > 1:
-        raise refused("several statements at once: send them one by one")
+        raise SqlRefused("several statements at once: send them one by one")
     tree = _Check()
     tree.visit(statements[0])
     return f"EXPLAIN {text}" if explained else text, sorted(tree.views)
@@ -185,24 +171,28 @@ def _without_semicolon(cursor: DuckDBPyConnection, text: str) -> str:
     return text
 
 
-def _statements(cursor: DuckDBPyConnection, text: str) -> list[Any]:
+def _statements(cursor: DuckDBPyConnection, text: str) -> list[_TreeNode]:
     try:
         tree = json.loads(_serialized(cursor, text))
     except RecursionError:
         raise too_complex() from None
     if tree.get("error") and tree.get("error_type") == "not implemented":
-        raise refused("only SELECT is allowed: write with put, delete, batch or txn")
+        raise SqlRefused("only SELECT is allowed: write with put, delete, batch or txn")
     if tree.get("error"):
-        raise SqlRefused("SQL_FAILED", f"the query does not parse: {tree.get('error_message')}")
+        raise SqlFailed(f"the query does not parse: {tree.get('error_message')}")
     if not tree.get("statements"):
-        raise SqlRefused("SQL_FAILED", "the query is empty: send a SELECT")
-    statements: list[Any] = tree["statements"]
+        raise SqlFailed("the query is empty: send a SELECT")
+    statements: list[_TreeNode] = tree["statements"]
     return statements
 
 
 def _serialized(cursor: DuckDBPyConnection, text: str) -> str:
     rows = cursor.execute("SELECT json_serialize_sql(?::VARCHAR)", [text]).fetchall()
     return str(rows[0][0])
+
+
+_TreeNode: TypeAlias = dict[str, Any]
+"""A node of DuckDB's parse tree. Its fields depend on its kind and on DuckDB's version."""
 
 
 class _Size(NamedTuple):
@@ -225,21 +215,8 @@ class _Check:
         self._aliases: dict[str, int] = {}
         self._columns = 0
         """Columns of the FROM clause, which a star stands for."""
-        self._special: dict[str, Callable[[dict[str, Any]], _Size]] = {
-            "SELECT_NODE": self._select_node,
-            "RECURSIVE_CTE_NODE": self._recursive_cte_node,
-            "BASE_TABLE": self._base_table,
-            "TABLE_FUNCTION": self._table_function,
-            "SHOW_REF": self._show_ref,
-            "FUNCTION": self._function,
-            "WINDOW": self._window,
-            "TYPE": self._type,
-            "COLUMN_REF": self._column_ref,
-            "STAR": self._star,
-            "PARAMETER": self._parameter,
-        }
 
-    def visit(self, node: Any) -> _Size:
+    def visit(self, node: object) -> _Size:
         if isinstance(node, list):
             return self._sum(node)
         if not isinstance(node, dict):
@@ -255,23 +232,46 @@ class _Check:
             raise too_complex()
         return size
 
-    def _known(self, kind: str, node: dict[str, Any]) -> _Size:
-        if special := self._special.get(kind):
-            return special(node)
+    def _known(self, kind: str, node: _TreeNode) -> _Size:
+        match kind:
+            case "SELECT_NODE":
+                return self._select_node(node)
+            case "RECURSIVE_CTE_NODE":
+                return self._recursive_cte_node(node)
+            case "BASE_TABLE":
+                return self._base_table(node)
+            case "TABLE_FUNCTION":
+                return self._table_function(node)
+            case "SHOW_REF":
+                if not node.get("query") or node.get("table_name"):
+                    raise SqlRefused("SHOW is not allowed: use DESCRIBE kv to list the columns")
+                return self._children(node, RELATION_WEIGHT, RELATION_COLUMNS)
+            case "WINDOW" if node.get("distinct"):
+                raise SqlRefused("DISTINCT in a window is not allowed: use a subquery with GROUP BY")
+            case "FUNCTION" | "WINDOW" if (name := _plain_name(node, "function_name")) not in FUNCTIONS:
+                raise SqlRefused(f"function {name!r} is not allowed in a query: remove it")
+            case "TYPE" if (name := _plain_name(node, "type_name")) not in TYPES:
+                raise SqlRefused(f"type {name!r} is not allowed in a query: cast to another one")
+            case "COLUMN_REF":
+                return _Size(1 + sum(self._aliases.get(str(name).lower(), 0) for name in node["column_names"]), 1)
+            case "STAR":
+                return self._children(node, 1 + self._columns, self._columns)
+            case "PARAMETER":
+                raise SqlRefused("parameters are not allowed: write the values into the query")
         if kind in RELATION_KINDS:
             return self._children(node, weight=RELATION_WEIGHT)
-        if kind in INNER_KINDS:
+        if kind in INNER_KINDS or kind in ("FUNCTION", "WINDOW", "TYPE"):
             return self._children(node, weight=1)
-        raise refused(f"{kind.lower().replace('_', ' ')} is not allowed in a query: remove it")
+        raise SqlRefused(f"{kind.lower().replace('_', ' ')} is not allowed in a query: remove it")
 
-    def _sum(self, nodes: Any, weight: int = 0, columns: int = 0) -> _Size:
+    def _sum(self, nodes: Iterable[object], weight: int = 0, columns: int = 0) -> _Size:
         for node in nodes:
             size = self.visit(node)
             weight += size.weight
             columns += size.columns
         return _Size(weight, columns)
 
-    def _children(self, node: dict[str, Any], weight: int = 0, columns: int = 0) -> _Size:
+    def _children(self, node: _TreeNode, weight: int = 0, columns: int = 0) -> _Size:
         outer = self._ctes
         self._ctes = dict(outer)
         added = self._add_ctes(node)
@@ -279,7 +279,7 @@ class _Check:
         self._ctes = outer
         return size
 
-    def _add_ctes(self, node: dict[str, Any]) -> int:
+    def _add_ctes(self, node: _TreeNode) -> int:
         """Bring the node's CTEs into scope in order. A CTE sees neither itself nor later ones."""
         weight = 0
         for entry in (node.get("cte_map") or {}).get("map", ()):
@@ -290,7 +290,7 @@ class _Check:
 
     # ---- queries ----
 
-    def _select_node(self, node: dict[str, Any]) -> _Size:
+    def _select_node(self, node: _TreeNode) -> _Size:
         outer = self._ctes, self._aliases, self._columns
         self._ctes, self._aliases = dict(self._ctes), dict(self._aliases)
         weight = self._add_ctes(node)
@@ -303,13 +303,13 @@ class _Check:
         weight += source.weight + rest.weight + sum(size.weight for size in listed)
         return _Size(weight, sum(size.columns for size in listed))
 
-    def _select_item(self, item: dict[str, Any]) -> _Size:
+    def _select_item(self, item: _TreeNode) -> _Size:
         size = self.visit(item)
         if alias := item.get("alias"):
             self._aliases[alias.lower()] = size.weight
         return size
 
-    def _recursive_cte_node(self, node: dict[str, Any]) -> _Size:
+    def _recursive_cte_node(self, node: _TreeNode) -> _Size:
         outer = self._ctes
         first = self.visit(node["left"])
         # Only the recursive term sees the name. In the anchor it would refer to a table.
@@ -320,62 +320,28 @@ class _Check:
 
     # ---- relations ----
 
-    def _base_table(self, node: dict[str, Any]) -> _Size:
+    def _base_table(self, node: _TreeNode) -> _Size:
         name = _plain_name(node, "table_name")
         known = self._ctes.get(name)
         if known is None and name not in VIEWS:
-            raise refused(f"no relation {node['table_name']!r} to read: query {', '.join(VIEWS)}")
+            raise SqlRefused(f"no relation {node['table_name']!r} to read: query {', '.join(VIEWS)}")
         if name in VIEWS:
             self.views.add(name)
         size = known or _Size(0, RELATION_COLUMNS)
         return self._children(node, size.weight + RELATION_WEIGHT, size.columns)
 
-    def _table_function(self, node: dict[str, Any]) -> _Size:
+    def _table_function(self, node: _TreeNode) -> _Size:
         function = node["function"]
         name = _plain_name(function, "function_name")
         if name not in TABLE_FUNCTIONS:
-            raise refused(f"table function {name!r} is not allowed: query {', '.join(VIEWS)}")
+            raise SqlRefused(f"table function {name!r} is not allowed: query {', '.join(VIEWS)}")
         rest = {k: v for k, v in node.items() if k not in ("function", "type")}
         return self._sum([rest, function.get("arguments"), function.get("children")], RELATION_WEIGHT, RELATION_COLUMNS)
 
-    def _show_ref(self, node: dict[str, Any]) -> _Size:
-        if not node.get("query") or node.get("table_name"):
-            raise refused("SHOW is not allowed: use DESCRIBE kv to list the columns")
-        return self._children(node, RELATION_WEIGHT, RELATION_COLUMNS)
 
-    # ---- expressions ----
-
-    def _function(self, node: dict[str, Any]) -> _Size:
-        name = _plain_name(node, "function_name")
-        if name not in FUNCTIONS:
-            raise refused(f"function {name!r} is not allowed in a query: remove it")
-        return self._children(node, weight=1)
-
-    def _window(self, node: dict[str, Any]) -> _Size:
-        if node.get("distinct"):
-            raise refused("DISTINCT in a window is not allowed: use a subquery with GROUP BY")
-        return self._function(node)
-
-    def _type(self, node: dict[str, Any]) -> _Size:
-        name = _plain_name(node, "type_name")
-        if name not in TYPES:
-            raise refused(f"type {name!r} is not allowed in a query: cast to another one")
-        return self._children(node, weight=1)
-
-    def _column_ref(self, node: dict[str, Any]) -> _Size:
-        copies = sum(self._aliases.get(str(name).lower(), 0) for name in node["column_names"])
-        return _Size(1 + copies, 1)
-
-    def _star(self, node: dict[str, Any]) -> _Size:
-        return self._children(node, 1 + self._columns, self._columns)
-
-    def _parameter(self, node: dict[str, Any]) -> _Size:
-        raise refused("parameters are not allowed: write the values into the query")
-
-
-def _plain_name(node: dict[str, Any], field: str) -> str:
+def _plain_name(node: _TreeNode, field: str) -> str:
     """Return a name in lower case. Refuse names qualified by a catalog or schema."""
     path = (node.get("qualified_name") or {}).get("path", [])
     if len(path) > 1 or any(node.get(k) for k in ("catalog", "schema", "catalog_name", "schema_name")):
-        raise refused(f"{'.'.join(path)!r} names a catalog or schema: use the bare name")
+        raise SqlRefused(f"{'.'.join(path)!r} names a catalog or schema: use the bare name")
     return str(node[field]).lower()

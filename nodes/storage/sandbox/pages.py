@@ -17,9 +17,9 @@ import cbor2
 import msgspec
 import pyarrow as pa
 
-from bus_kv.errors import MalformedRequest
+from bus_kv.errors import MalformedRequest, SqlFailed
 from bus_kv.protocol.codec import cbor_array, decode_cbor, to_json
-from nodes.storage.sandbox.check import SqlRefused, too_large
+from nodes.storage.sandbox.check import too_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -34,7 +34,7 @@ ROWS_PER_BATCH = 8192
 FRAME_BYTES = 256
 """Upper bound of a page without its columns and rows."""
 INT64_MIN, UINT64_MAX = -(1 << 63), (1 << 64) - 1
-_ENCODERS: dict[str, Callable[[Any], bytes]] = {"json": msgspec.json.encode, "cbor": cbor2.dumps}
+_ENCODERS: dict[str, Callable[[object], bytes]] = {"json": msgspec.json.encode, "cbor": cbor2.dumps}
 _PLAIN_KINDS = ("VARCHAR", "BLOB", "BIGINT", "INTEGER", "BOOLEAN")
 """Types whose Python values need no conversion."""
 _NOT_IN_ARROW = re.compile(r"\b(UHUGEINT|BIT|BIGNUM|TIME WITH TIME ZONE)\b")
@@ -42,12 +42,12 @@ _NOT_IN_ARROW = re.compile(r"\b(UHUGEINT|BIT|BIGNUM|TIME WITH TIME ZONE)\b")
 
 
 def pages(db: DuckDBPyConnection, text: str, sql: Sql) -> Iterator[bytes]:
-    """Yield at least one page. Each but the last has the cursor of the next. Raises SqlRefused and duckdb.Error."""
+    """Yield at least one page. Each but the last has the cursor of the next. Raises SqlFailed and duckdb.Error."""
     relation, is_json, encode = db.sql(text), sql.codec == "json", _ENCODERS[sql.codec]
     columns = encode([*relation.columns])
     room = sql.page_bytes - len(columns) - FRAME_BYTES
     if room < FRAME_BYTES:
-        raise SqlRefused("SQL_FAILED", "the column names exceed a message: shorten them with AS")
+        raise SqlFailed("the column names exceed a message: shorten them with AS")
     if not sql.is_arrow:
         name, parts = "rows", _row_lists(db, relation, text, sql, room)
     elif is_json:
@@ -110,7 +110,7 @@ def _row_lists(db: DuckDBPyConnection, relation: Any, text: str, sql: Sql, room:
             if is_deep:
                 decode_cbor(b"\xa1" + cbor2.dumps("rows") + encoded)  # as a client does
         except MalformedRequest:
-            raise SqlRefused("SQL_FAILED", "a value is nested too deeply: cast it to JSON") from None
+            raise SqlFailed("a value is nested too deeply: cast it to JSON") from None
         return encoded
 
     rows: list[bytes] = []
@@ -126,7 +126,7 @@ def _row_lists(db: DuckDBPyConnection, relation: Any, text: str, sql: Sql, room:
             encoded = encode(to_json(row) if is_json and has_bytes else row)
             if len(encoded) >= room:
                 advice = "select fewer columns or a part of the value, or use the format arrow (db.sql_arrow)"
-                raise SqlRefused("SQL_FAILED", f"a row is larger than a message: {advice}")
+                raise SqlFailed(f"a row is larger than a message: {advice}")
             if size + len(encoded) >= room:
                 yield listed(rows)
                 rows, size = [], 0

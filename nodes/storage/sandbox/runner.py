@@ -16,14 +16,14 @@ import sys
 import threading
 import time
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import RowsWanted
-from bus_kv.errors import MalformedRequest
+from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable, SqlFailed, from_body
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.sql import Wanted
-from nodes.storage.sandbox.check import SqlRefused, out_of_memory, too_large, too_slow
+from nodes.storage.sandbox.check import out_of_memory, too_large, too_slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +58,7 @@ class SqlRunner:
         self._is_closed = False
 
     def run(self, sql: Sql, spent_ns: int, ask: Callable[[RowsWanted], object]) -> Answered:
-        """Run a query. `feed` must answer each `ask`. Raises SqlRefused."""
+        """Run a query. `feed` must answer each `ask`. Raises BusKVError."""
         pages: list[bytes] = []
         with contextlib.ExitStack() as at_end:
             self._feeds[sql.ticket] = queue.SimpleQueue()
@@ -69,23 +69,23 @@ class SqlRunner:
             # The start of the server does not count against the timeout.
             deadline_ns = time.monotonic_ns() + sql.timeout_ms * MILLISECOND_NS - spent_ns
             try:
-                reply = self._serve(process, sql, deadline_ns, ask, pages)
+                is_last, error = self._serve(process, sql, deadline_ns, ask, pages)
             except UnicodeEncodeError:
-                raise SqlRefused("SQL_FAILED", "the query is not valid Unicode") from None
+                raise SqlFailed("the query is not valid Unicode") from None
             except (EOFError, OSError, MalformedRequest, queue.Empty):
                 is_late = time.monotonic_ns() >= deadline_ns
                 raise too_slow(sql) if is_late else out_of_memory() from None
-            if not reply["is_last"]:
+            if not is_last:
                 on_failure.pop_all()
                 self._idle.append(process)
-        if "code" in reply:
-            raise SqlRefused(reply["code"], reply["message"])
+        if error is not None:
+            raise error
         return sql.answer(pages)
 
     def _serve(
         self, process: Connection, sql: Sql, deadline_ns: int, ask: Callable[[RowsWanted], object], pages: list[bytes]
-    ) -> dict[str, Any]:
-        """Send a query, relay its rows and collect its pages. Return the worker's last message."""
+    ) -> tuple[bool, BusKVError | None]:
+        """Send a query, relay its rows and collect its pages. Return whether the worker exits, and the error."""
 
         def left_s() -> float:
             return max(deadline_ns - time.monotonic_ns(), 0) / SECOND_NS
@@ -103,10 +103,10 @@ class SqlRunner:
                 ask(RowsWanted(sql.ticket, **shaped(message, Wanted)))
                 piece = self._feeds[sql.ticket].get(timeout=left_s())
                 if piece is None:
-                    raise SqlRefused("SHARD_UNAVAILABLE", "the query was stopped; send it again")
+                    raise ShardUnavailable("the query was stopped; send it again")
                 process.send_bytes(piece)
             else:
-                return message
+                return message["is_last"], message["error"] and from_body(message["error"])
         raise EOFError
 
     def feed(self, feed: Feed) -> None:
@@ -123,7 +123,7 @@ class SqlRunner:
             pieces.put(None)
 
     def _take_worker(self) -> Connection:
-        """Return an idle or new worker. Raises SqlRefused."""
+        """Return an idle or new worker. Raises SqlFailed."""
         with self._guard:
             while self._idle:
                 process = self._idle.pop()
@@ -134,7 +134,7 @@ class SqlRunner:
                 return self._fork()
             except OSError as error:
                 reason = f"the node cannot start a process for the query: {error}; send it again"
-                raise SqlRefused("SQL_FAILED", reason) from None
+                raise SqlFailed(reason) from None
 
     def _fork(self) -> Connection:
         """Have the server fork a worker. Raises OSError."""

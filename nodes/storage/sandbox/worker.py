@@ -25,6 +25,7 @@ import time
 from datetime import datetime
 from multiprocessing.connection import Connection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import duckdb
@@ -32,10 +33,11 @@ import pyarrow as pa
 import pyarrow.dataset
 
 from bus_kv.core.disk import Sql
+from bus_kv.errors import BusKVError, SqlFailed, SqlRefused
 from bus_kv.knobs import SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
-from nodes.storage.sandbox.check import SqlRefused, check, out_of_memory
+from nodes.storage.sandbox.check import check, out_of_memory
 from nodes.storage.sandbox.pages import pages
 from nodes.storage.schema import COUNTED, SANDBOX
 
@@ -43,6 +45,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from duckdb import DuckDBPyConnection
+
+    from bus_kv.protocol.sql import Condition
 
 COUNTED_SHARE = 0.75
 """Share of the memory given to DuckDB's own limit, which does not count all allocations."""
@@ -119,9 +123,9 @@ def _serve(db: DuckDBPyConnection, node: _Node, memory_bytes: int) -> None:
         fields = decode_cbor(node.connection.recv_bytes())
         left_s = (fields.pop("deadline_ns") - time.monotonic_ns()) / SECOND_NS
         signal.setitimer(signal.ITIMER_REAL, max(left_s, 1e-6))
-        reply = _run_query(db, node, Sql(**fields))
+        error = _run_query(db, node, Sql(**fields))
         has_grown = _data_bytes() > initial_bytes + KEPT_BYTES
-        node.connection.send_bytes(encode_cbor({**reply, "is_last": has_grown}))
+        node.connection.send_bytes(encode_cbor({"is_last": has_grown, "error": error and error.to_body()}))
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
@@ -134,24 +138,23 @@ def _data_bytes() -> int:
 # ---- one query ----
 
 
-def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> dict[str, Any]:
-    """Check and run a query, and send its pages. Return an error's `code` and `message`, if any."""
+def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> BusKVError | None:
+    """Check and run a query, and send its pages. Return the error for the user, if any."""
     try:
         text, views = check(db, sql.query)
         node.begin(views)
         for page in pages(db, text, sql):
             node.connection.send_bytes(encode_cbor({"page": page}))
-        return {}
-    except SqlRefused as error:
-        return {"code": error.code, "message": error.message}
+    except (SqlRefused, SqlFailed) as error:
+        return type(error)(error.message)  # a copy, because the traceback would keep DuckDB's result open
     except (duckdb.OutOfMemoryException, MemoryError):
-        failure = out_of_memory()
+        return out_of_memory()
     except (duckdb.Error, pa.ArrowException, OSError) as error:  # Arrow wraps DuckDB's errors
-        lines = [line.strip() for line in str(error).splitlines() if line.strip(" ^\t")]
-        failure = SqlRefused("SQL_FAILED", lines[0] if lines else type(error).__name__)
         if "MemoryError" in str(error) or "Out of Memory" in str(error):
-            failure = out_of_memory()
-    return {"code": failure.code, "message": failure.message}
+            return out_of_memory()
+        lines = [line.strip() for line in str(error).splitlines() if line.strip(" ^\t")]
+        return SqlFailed(lines[0] if lines else type(error).__name__)
+    return None
 
 
 # ---- reading the views from the node ----
@@ -169,7 +172,7 @@ class _Node:
         """Prepare for a query that names these views."""
         self._scans, self._views = 0, views
 
-    def read(self, view: str, schema: Any, conditions: list[Any]) -> Iterator[Any]:
+    def read(self, view: str, schema: Any, conditions: list[Condition]) -> Iterator[Any]:
         """Yield Arrow tables with this schema."""
         self._scans += 1
         scan = {"scan": self._scans, "view": view, "columns": schema.names, "views": self._views}
@@ -201,34 +204,26 @@ class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
     def schema(self) -> Any:
         return self._schema
 
-    def scanner(self, columns: list[str], filter: Any = None) -> _Scanner:
-        return _Scanner(self._schema, self._node, self._name, columns, filter)
+    def scanner(self, columns: list[str], filter: object = None) -> SimpleNamespace:
+        """Return the part of a scanner that DuckDB calls."""
+        schema = pa.schema([self._schema.field(name) for name in columns])
+        return SimpleNamespace(to_reader=lambda: pa.RecordBatchReader.from_batches(schema, self._rows(columns, filter)))
 
-
-class _Scanner:
-    def __init__(self, schema: Any, node: _Node, view: str, columns: list[str], filter: Any) -> None:
-        self._schema, self._node, self._view = schema, node, view
-        self._columns, self._filter = columns, filter
-
-    def to_reader(self) -> Any:
-        schema = pa.schema([self._schema.field(name) for name in self._columns])
-        return pa.RecordBatchReader.from_batches(schema, self._batches())
-
-    def _batches(self) -> Iterator[Any]:
+    def _rows(self, columns: list[str], filter: object) -> Iterator[Any]:
         """Yield the rows that pass the filter. The node may send more than these."""
-        text = "" if self._filter is None else str(self._filter)
-        wanted = {*self._columns, *re.findall(r"\w+", text)}
+        text = "" if filter is None else str(filter)
+        wanted = {*columns, *re.findall(r"\w+", text)}
         schema = pa.schema([column for column in self._schema if column.name in wanted])
-        for rows in self._node.read(self._view, schema, conditions(text, self._schema)):
-            chosen = rows if self._filter is None else rows.filter(self._filter)
-            yield from chosen.select(self._columns).to_batches()
+        for rows in self._node.read(self._name, schema, conditions(text, self._schema)):
+            chosen = rows if filter is None else rows.filter(filter)
+            yield from chosen.select(columns).to_batches()
 
 
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _TERM = re.compile(rf"\((\w+) (==|!=|<=?|>=?) ({_STRING}|[-\w:. ]+)\)|is_valid\(\w+\)", re.DOTALL)
 
 
-def conditions(filter: str, schema: Any) -> list[Any]:
+def conditions(filter: str, schema: Any) -> list[Condition]:
     """Extract the [column, comparison, constant] conditions that the text of an Arrow filter implies.
 
     Unrecognized terms are omitted, which only makes the node send more rows.
@@ -238,11 +233,11 @@ def conditions(filter: str, schema: Any) -> list[Any]:
     found = []
     for column, comparison, text in _TERM.findall(filter):
         with contextlib.suppress(KeyError, ValueError):
-            found.append([column, comparison, _constant(schema.field(column).type, text)])
+            found.append((column, comparison, _constant(schema.field(column).type, text)))
     return found
 
 
-def _constant(type: Any, text: str) -> Any:
+def _constant(type: Any, text: str) -> int | str | bytes:
     """Parse a constant of a filter. Raises ValueError."""
     if type == pa.int64():
         return int(text)

@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import Forgotten, clipped_origins
 from bus_kv.protocol.ranges import keyspace_in
-from nodes.storage.schema import (
-    REQUEST_ID,
-    ROLLED_BACK,
-    TRACE_ID,
-    USER_KEY,
-    between,
-    in_range,
-    index_among,
-    up_to,
-    within,
-)
-from nodes.storage.state.snapshot import lots_of, rows_of
+from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
+from nodes.storage.state.snapshot import rows_of
 from nodes.storage.state.values import IS_LARGE, read_large
 
 if TYPE_CHECKING:
@@ -42,19 +32,20 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     if not spans:
         return
     oplog = " UNION ALL ".join([f"FROM {rows_of(scope, 'oplog')} WHERE lot BETWEEN {a} AND {z}" for a, z in spans])
-    is_hashed = keyspace_in(query.ranges[0])[1] == "hash"
-    has_key, keys = in_range(*query.keys, USER_KEY["hash"]) if is_hashed else ("true", [])
-    rows = f"FROM ({oplog}) AS oplog WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)} AND {has_key}"
+    rows = f"FROM ({oplog}) AS oplog WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)}"
+    if keyspace_in(query.ranges[0])[1] == "hash":
+        (start, end), key = query.keys, USER_KEY["hash"]
+        rows += f" AND {key} >= {blob(start)}" + ("" if end is None else f" AND {key} < {blob(end)}")
     value, is_large = ("value", IS_LARGE["oplog"]) if query.values else ("NULL", "false")
     details = f"({REQUEST_ID}, is_txn, {TRACE_ID})" if query.details else "NULL"
     columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at, {details}"
     # Find the versions first, or DuckDB would read the values of all later rows.
     wanted = between((query.after[0], query.after[1] + 1), query.last)
-    versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}", keys).fetchall()
+    versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}").fetchall()
     count = PIECE_ROWS
     while piece := versions[:count]:
         statement = f"SELECT {columns}, {is_large} {rows} AND {between(piece[0], piece[-1])} ORDER BY epoch, seq"
-        found = db.execute(statement, keys).fetchall()
+        found = db.execute(statement).fetchall()
         large = read_large(db, [(row[2], row[0], row[1]) for row in found if row[-1]], query.bytes_max)
         for row in found:
             yield (*row[:3], next(large), *row[4:-1]) if row[-1] else row[:-1]
@@ -67,10 +58,11 @@ def _lot_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> list
     Zone maps cannot find them, because the groups of a node share row groups. The flushes of one owner have ascending
     versions, so its span ends with the first lot that reaches the last version.
     """
+    is_own = f"list_contains({[segment.space for segment in scope.segments]}::INTEGER[], space)"
     is_last = f"NOT is_loaded AND NOT {up_to((query.last[0], query.last[1] - 1))}"
     statement = (
-        f"SELECT min(lot), coalesce(min(lot) FILTER ({is_last}), max(lot)) FROM {lots_of(scope)} "
-        f"WHERE NOT {up_to(query.after)} GROUP BY owner, space, is_loaded ORDER BY 1"
+        f"SELECT min(lot), coalesce(min(lot) FILTER ({is_last}), max(lot)) FROM state.lots "
+        f"WHERE {is_own} AND NOT {up_to(query.after)} GROUP BY owner, space, is_loaded ORDER BY 1"
     )
     spans: list[tuple[int, int]] = []
     for first, last in db.execute(statement).fetchall():
@@ -87,7 +79,7 @@ def read_forgotten(db: DuckDBPyConnection, ranges: Ranges) -> list[Forgotten]:
     return [*map(Forgotten._make, db.execute(statement, [ranges[-1], ranges[0]]).fetchall())]
 
 
-def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: Any) -> None:
+def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: dict[str, int]) -> None:
     """Record the newest version of the oplog rows that meet a condition, before they are deleted.
 
     There is one record per origin. Versions of different origins do not order their rows by age: a taker's rows from

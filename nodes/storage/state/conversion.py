@@ -26,7 +26,7 @@ STEP_KEYS = 1024
 
 def convert(file: StateFile) -> Iterator[None]:
     """Convert the file, or go on with that. Each iteration is a step. Raises duckdb.Error."""
-    if "large" not in file.tables:
+    if not file.has_pieces:
         file.alter(FORMAT_2)
     for space in [*file.layout.owned]:
         unsplit = f"value_bytes > {INLINE_BYTES_MAX} AND value IS NOT NULL"

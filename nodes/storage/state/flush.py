@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor, split_context
-from bus_kv.protocol.logged import applied_count, returned_values, seqs_taken
+from bus_kv.protocol.logged import LoggedBatch, applied_count, returned_values, seqs_taken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.transactions import Step, step_of
 from nodes.storage.schema import (
@@ -40,12 +40,11 @@ from nodes.storage.state.snapshot import decode_chunk
 from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.disk import Flush, Load, Mark
-    from bus_kv.protocol.logged import LoggedBatch
     from nodes.storage.state.file import StateFile
     from nodes.storage.state.layout import Scope, Segment
 
@@ -108,7 +107,8 @@ _OPERATIONS = pa.schema(
 )
 """`place` is the row's index in its piece. A run is a batch; `begin` and `first_seq` describe its first row."""
 _RUNS = (pa.int32(), pa.int64(), pa.int64(), pa.int64(), pa.bool_())
-"""Types of begin, first_seq, epoch, time_ms and is_txn."""
+"""Types of begin, epoch, first_seq, time_ms and is_txn."""
+_NO_OPERATIONS = _OPERATIONS.empty_table()
 _ROW_INDEXES = pa.array(range(2 * PIECE_ROWS), pa.int32())
 
 _REQUESTS = pa.schema(
@@ -197,7 +197,7 @@ class FlushWriter:
             "newest": _table(_NEWEST, [newest]),
             "replaced": _table(_REPLACED, [replaced]),
             "operations": operations,
-            "requests": pa.concat_tables([_requests(done), *_gathered_requests(done)]),
+            "requests": _requests(done),
             "txns": _txns(done),
             "rolled_back": _operations(undone),
             "traces": _traces([*done, *undone]),
@@ -384,105 +384,77 @@ def _plus(mark: Mark, keys: int, data_bytes: int) -> Mark:
 # ---- from batches to Arrow tables ----
 
 
+def _pieces(
+    batches: Iterable[LoggedBatch], count_rows: Callable[[LoggedBatch], int], rows_max: int = PIECE_ROWS
+) -> Iterator[list[LoggedBatch]]:
+    """Yield the batches that have rows, in lists of about `rows_max` rows. A pause follows each full list."""
+    piece, rows = list[LoggedBatch](), 0
+    for logged in batches:
+        if count := count_rows(logged):
+            piece.append(logged)
+            rows += count
+        if rows >= rows_max:
+            yield piece
+            piece, rows = [], 0
+            time.sleep(PIECE_PAUSE_S)
+    if piece:
+        yield piece
+
+
 def _operations(batches: Iterable[LoggedBatch]) -> Any:
     """Build the table of applied operations."""
-    pieces, piece = [], _Piece()
+    pieces = _pieces(batches, lambda logged: applied_count(logged.outcomes))
+    return pa.concat_tables([*map(_operations_piece, pieces)] or [_NO_OPERATIONS])
+
+
+def _operations_piece(batches: list[LoggedBatch]) -> Any:
+    """Build a piece of that table. A fully applied batch costs no Python work per row."""
+    keys, values, kinds, outcomes = list[bytes](), list[bytes | None](), bytearray(), bytearray()
+    clients, numbers = list[str | None](), list[int | None]()
+    expires_at: list[int | None] = []  # ends with the last batch that has a TTL
+    runs = []  # for each batch: its end, then its values for the columns of `_RUNS`
     for logged in batches:
-        piece.add(logged)
-        if len(piece.keys) >= PIECE_ROWS:
-            pieces.append(piece.rows())
-            piece = _Piece()
-            time.sleep(PIECE_PAUSE_S)
-    return pa.Table.from_batches([*pieces, piece.rows()], _OPERATIONS)
-
-
-class _Piece:
-    """Collects the columns of about PIECE_ROWS operations. A fully applied batch costs no Python work per row."""
-
-    def __init__(self) -> None:
-        self.keys: list[bytes] = []
-        self._values: list[bytes | None] = []
-        self._kinds, self._outcomes = bytearray(), bytearray()
-        self._clients: list[str | None] = []
-        self._numbers: list[int | None] = []
-        self._expires_at: list[int | None] = []
-        """Ends with the last batch that has a TTL."""
-        self._runs: list[tuple[Any, ...]] = []
-        """For each run: its end, then its values for the columns of `_RUNS`."""
-
-    def add(self, logged: LoggedBatch) -> None:
         batch, applied = logged.batch, logged.outcomes
         if applied_count(applied) < len(applied):
             taken = [i for i, outcome in enumerate(applied) if outcome in b.APPLIED]
-            if not taken:
-                return
             batch, applied = batch.select(taken), bytes([applied[i] for i in taken])
-        begin, count = len(self.keys), len(applied)
-        self.keys += batch.keys
-        self._values += batch.values or [None] * count
-        self._kinds += batch.kinds
-        self._outcomes += applied
+        begin, count = len(keys), len(applied)
+        keys += batch.keys
+        values += batch.values or [None] * count
+        kinds += batch.kinds
+        outcomes += applied
         if batch.ttls_ms:
-            self._expires_at += [None] * (begin - len(self._expires_at)) + b.expiries_ms(batch, logged.time_ms)
-        client, numbers, head = batch.client, batch.numbers, logged.batch.kinds[0]
+            expires_at += [None] * (begin - len(expires_at)) + b.expiries_ms(batch, logged.time_ms)
+        client, own_numbers, head = batch.client, batch.numbers, logged.batch.kinds[0]
         if head == b.TXN_STEP:  # held writes are recorded under the request_id of their transaction
             client, number = step_of(logged.batch, 0).txn
-            numbers = [number] * count
-        self._clients += map(b.shown_client, batch.clients) if batch.clients else [b.shown_client(client)] * count
-        self._numbers += numbers or [None] * count
-        is_txn = head in (b.DECIDE, b.TXN_STEP)
-        self._runs.append((begin + count, begin, logged.first, logged.epoch, logged.time_ms, is_txn))
+            own_numbers = [number] * count
+        clients += map(b.shown_client, batch.clients) if batch.clients else [b.shown_client(client)] * count
+        numbers += own_numbers or [None] * count
+        runs.append((begin + count, begin, logged.epoch, logged.first, logged.time_ms, head in (b.DECIDE, b.TXN_STEP)))
 
-    def rows(self) -> Any:
-        count = len(self.keys)
-        ends, *columns = zip(*self._runs, strict=True) if count else [()] * (1 + len(_RUNS))
-        run_ends = pa.array(ends, pa.int32())
-        begins, seqs, epochs, times_ms, are_txns = [
-            # from_arrays validates its input and takes forty times as long.
-            pa.Array.from_buffers(_run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)])
-            for column, type in zip(columns, _RUNS, strict=True)
-        ]
-        expires_at = pa.nulls(count, pa.int64())
-        if self._expires_at:
-            expires_at = pa.array(self._expires_at + [None] * (count - len(self._expires_at)), pa.int64())
-        return pa.record_batch(
-            [
-                _row_indexes(count),
-                begins,
-                epochs,
-                seqs,
-                times_ms,
-                _codes(self._kinds),
-                pa.array(self.keys, pa.binary()),
-                pa.array(self._values, pa.binary()),
-                expires_at,
-                pa.array(self._clients, pa.string()),
-                pa.array(self._numbers, pa.uint64()),
-                are_txns,
-                _codes(self._outcomes),
-            ],
-            schema=_OPERATIONS,
-        )
-
-
-def _row_indexes(count: int) -> Any:
-    return _ROW_INDEXES.slice(0, count) if count <= len(_ROW_INDEXES) else pa.array(range(count), pa.int32())
+    count, (ends, *columns) = len(keys), zip(*runs, strict=True)
+    run_ends = pa.array(ends, pa.int32())
+    *heads, are_txns = [
+        # from_arrays validates its input and takes forty times as long.
+        pa.Array.from_buffers(_run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)])
+        for column, type in zip(columns, _RUNS, strict=True)
+    ]
+    expiries = expires_at + [None] * (count - len(expires_at)) if expires_at else pa.nulls(count, pa.int64())
+    places = _ROW_INDEXES.slice(0, count) if count <= len(_ROW_INDEXES) else range(count)
+    own = [_codes(kinds), keys, values, expiries, clients, numbers, are_txns, _codes(outcomes)]
+    return _table(_OPERATIONS, [places, *heads, *own])
 
 
 def _txns(batches: Iterable[LoggedBatch]) -> Any:
     """Build the table of decided transactions."""
-    pieces, rows = [], list[tuple[Any, ...]]()
-    for logged in batches:
-        if logged.batch.kinds[0] == b.DECIDE and logged.batch.numbers:
-            rows += _decisions(logged)
-        if len(rows) >= PIECE_TXNS:
-            pieces.append(_rows(_TXNS, rows))
-            rows = []
-            time.sleep(PIECE_PAUSE_S)
-    return pa.concat_tables([*pieces, _rows(_TXNS, rows)])
+    decisions = [logged for logged in batches if logged.batch.kinds[0] == b.DECIDE and logged.batch.numbers]
+    pieces = _pieces(decisions, lambda logged: logged.batch.kinds.count(b.DECIDE), PIECE_TXNS)
+    tables = [_rows(_TXNS, [row for logged in piece for row in _decisions(logged)]) for piece in pieces]
+    return pa.concat_tables(tables or [_TXNS.empty_table()])
 
 
-def _decisions(logged: LoggedBatch) -> Iterator[tuple[Any, ...]]:
+def _decisions(logged: LoggedBatch) -> Iterator[tuple[object, ...]]:
     """Yield a row of `txns` for each transaction of a batch that starts with DECIDE.
 
     A transaction without writes shares the seq of a neighbour, so `place` stores its index in the batch. `key` is
@@ -542,7 +514,7 @@ def _refused_key(logged: LoggedBatch, begin: int, end: int, step: Step) -> bytes
 
 def _traces(batches: Iterable[LoggedBatch]) -> Any:
     """Build the table of applied operations that belong to sampled requests."""
-    rows: list[tuple[Any, ...]] = []
+    rows: list[tuple[int, int, int, bytes, str]] = []
     for logged in batches:
         if logged.batch.traces:
             applied = [i for i, outcome in enumerate(logged.outcomes) if outcome in b.APPLIED]
@@ -555,7 +527,7 @@ def _traces(batches: Iterable[LoggedBatch]) -> Any:
     return _rows(_TRACES, rows)
 
 
-def _requests(batches: Iterable[LoggedBatch]) -> Any:
+def _requests(batches: Sequence[LoggedBatch]) -> Any:
     """Build the table from which repeated requests are answered, with one row per batch of one client (R6)."""
     rows = []
     for logged in batches:
@@ -578,27 +550,15 @@ def _requests(batches: Iterable[LoggedBatch]) -> Any:
                     encode_cbor(returned) if returned else None,
                 )
             )
-    return _rows(_REQUESTS, rows)
-
-
-def _gathered_requests(batches: Iterable[LoggedBatch]) -> Iterator[Any]:
-    """Yield further pieces of that table, with one row per evaluated operation in a column of clients."""
-    piece: list[LoggedBatch] = []
-    count = 0
-    for logged in batches:
-        if logged.batch.clients:
-            piece.append(logged)
-            count += len(logged.outcomes)
-        if count >= PIECE_ROWS:
-            yield _single_requests(piece)
-            piece, count = [], 0
-            time.sleep(PIECE_PAUSE_S)
-    if piece:
-        yield _single_requests(piece)
+    gathered = _pieces(batches, lambda logged: len(logged.batch.clients))
+    return pa.concat_tables([_rows(_REQUESTS, rows), *map(_single_requests, gathered)])
 
 
 def _single_requests(batches: list[LoggedBatch]) -> Any:
-    """Return a row per operation. Its `first_seq` is its own seq, or that of a neighbour if it changed nothing."""
+    """Build a piece of that table for batches with a column of clients, with one row per evaluated operation.
+
+    Its `first_seq` is its own seq, or that of a neighbour if it changed nothing.
+    """
     clients: list[str] = []
     numbers: list[int] = []
     epochs: list[int] = []
@@ -643,7 +603,7 @@ def _codes(codes: bytearray) -> Any:
     return pa.Array.from_buffers(pa.uint8(), len(codes), [None, pa.py_buffer(bytes(codes))])
 
 
-def _rows(schema: Any, rows: Sequence[tuple[Any, ...]]) -> Any:
+def _rows(schema: Any, rows: Sequence[tuple[object, ...]]) -> Any:
     return _table(schema, [*zip(*rows, strict=True)] if rows else [()] * len(schema))
 
 

@@ -10,10 +10,9 @@ them. A client's *floor* is its highest request number that retention has delete
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import cbor2
 
@@ -23,8 +22,7 @@ from nodes.storage.schema import within
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-Position: TypeAlias = tuple[int, int]
-"""(epoch, seq)."""
+    from bus_kv.protocol.codec import Position
 
 SPARE_SPACES = 2
 """Spaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""
@@ -51,10 +49,6 @@ class Segment:
         """SQL condition for the segment's records."""
         return "true" if self.is_alone else within(self.reach)
 
-    @property
-    def own_history(self) -> str:
-        return f"space = {self.space} AND {self.own_keys}"
-
 
 @dataclass(frozen=True)
 class Scope:
@@ -64,10 +58,6 @@ class Scope:
     segments: tuple[Segment, ...]
     sources: Mapping[int, Position]
     floors: tuple[int, ...]
-
-    def between(self, start: bytes, end: bytes | None) -> list[Segment]:
-        """Return the segments that may have tokens in [start, end)."""
-        return [s for s in self.segments if _overlaps(s.reach, start, end or ALL_TOKENS[1])]
 
     @property
     def own_requests(self) -> str:
@@ -128,7 +118,7 @@ class Layout:
         owner, segments = self.owners[name], []
         for space, own in sorted(owner.spaces.items()):
             others = _union([self.owned[space], self.dead[space], owner.ranges]) - own
-            gaps = [gap for gap in (ALL_TOKENS - others).pairs if _overlaps(own, *gap)]
+            gaps = [gap for gap in (ALL_TOKENS - others).pairs if own.clipped(*gap)]
             segments.append(Segment(space, Ranges.of(gaps)))
         return Scope(owner.number, tuple(segments), owner.sources, owner.floors)
 
@@ -233,8 +223,3 @@ def _non_empty(spaces: Mapping[int, Ranges]) -> dict[int, Ranges]:
 
 def _union(several: Iterable[Ranges]) -> Ranges:
     return Ranges.of([pair for ranges in several for pair in ranges.pairs])
-
-
-def _overlaps(ranges: Ranges, start: bytes, end: bytes) -> bool:
-    at = bisect_right(ranges, start)
-    return at % 2 == 1 or at < bisect_left(ranges, end)

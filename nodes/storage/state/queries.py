@@ -17,6 +17,7 @@ from bus_kv.core.disk import (
     ChangesRead,
     ClientsOf,
     Export,
+    Failed,
     HistoryOf,
     KeyPage,
     KeysIn,
@@ -86,8 +87,8 @@ class _Walk:
     """The rest of the section, as an Arrow table."""
 
 
-class NoPart(Exception):
-    """The requested part was taken or dropped, or is not complete yet."""
+def unreadable(reason: str) -> Failed:
+    return Failed(f"the state on disk cannot be read: {reason}")
 
 
 def clients_of(db: DuckDBPyConnection, scope: Scope) -> Clients:
@@ -115,7 +116,7 @@ class Reader:
         self._lookup_keys = min(file.memory_mb // 2, LOOKUP_KEYS_MAX)
 
     def read(self, query: PointQuery) -> Answered:
-        """Execute a query. Raises duckdb.Error and NoPart.
+        """Execute a query. Raises duckdb.Error.
 
         Readers take no lock. Instead, the query is repeated if the group's scope changed while it ran.
         """
@@ -147,7 +148,8 @@ class Reader:
             case SnapshotRead():
                 mark = self.file.marks.get(query.group, Mark())
                 if is_part(query.group) and not (mark.last and self._holding.number):
-                    raise NoPart(f"it has no part {query.group}; restart the snapshot")
+                    # The part was taken or dropped, or is not complete yet.
+                    return query.answer(unreadable(f"it has no part {query.group}; restart the snapshot"))
                 with self._transaction():
                     return query.answer(self._chunks.read(self._holding, query))
             case Export():

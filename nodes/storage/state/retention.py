@@ -5,7 +5,7 @@ Ages are measured in log time, so a paused node deletes nothing that its groups 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,7 @@ from nodes.storage.state.file import Change
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
+    from bus_kv.knobs import Knobs
     from nodes.storage.state.file import StateFile
     from nodes.storage.state.layout import Layout
 
@@ -48,16 +49,11 @@ WHERE aged.owner = clients.owner AND aged.client = clients.client
 _NO_END = (2**63 - 1, 0)
 
 
-@dataclass(slots=True)
 class Retention:
-    oplog_keep_s: float
-    oplog_keep_bytes: int
-    """Limit for all groups together. The oldest operations are deleted first."""
-    dedup_window_ms: int
-    clients_max: int
-    """Number of clients per group whose floor is kept. The most recent ones stay."""
-    _deduplicated: set[int] = field(default_factory=set)
-    """Former owners whose requests are already deduplicated."""
+    def __init__(self, knobs: Knobs) -> None:
+        self._knobs = knobs
+        self._deduplicated: set[int] = set()
+        """Former owners whose requests are already deduplicated."""
 
     def apply(self, file: StateFile) -> None:
         """Run one pass of retention. Raises duckdb.Error."""
@@ -74,13 +70,13 @@ class Retention:
     def _forget(self, file: StateFile, db: DuckDBPyConnection) -> Change:
         self._forget_history(file, db)
         layout = self._forget_requests(file, db)
-        db.execute(_FORGET_CLIENTS, [self.clients_max, [o.number for o in layout.owners.values()]])
+        db.execute(_FORGET_CLIENTS, [self._knobs.dedup_clients_max, [o.number for o in layout.owners.values()]])
         return Change(layout)
 
     def _forget_history(self, file: StateFile, db: DuckDBPyConnection) -> None:
         now_ms = max([mark.time_ms for mark in file.marks.values()], default=0)
-        oldest_ms = now_ms - int(self.oplog_keep_s * 1000)
-        kept = {"oldest_ms": oldest_ms, "keep_bytes": self.oplog_keep_bytes}
+        oldest_ms = now_ms - int(self._knobs.oplog_keep_s * 1000)
+        kept = {"oldest_ms": oldest_ms, "keep_bytes": self._knobs.oplog_keep_mb * 2**20}
         # An unfinished snapshot keeps its rows: without its mark, their loss could not be recorded.
         loading = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
         is_kept = f"lot IN (SELECT lot FROM state.lots WHERE list_contains({loading}::BIGINT[], owner))"
@@ -96,7 +92,7 @@ class Retention:
         """Delete the requests that have left the window of every owner that knows them, and raise those floors."""
         layout = file.layout
         rows = [
-            (owner.number, source, *last, file.marks[name].time_ms - self.dedup_window_ms)
+            (owner.number, source, *last, file.marks[name].time_ms - self._knobs.dedup_window_ms)
             for name, owner in layout.owners.items()
             for source, last in {**owner.sources, owner.number: _NO_END}.items()
         ] or [(0, 0, 0, 0, 0)]

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.disk import Export, Load, SnapshotRead
+    from bus_kv.protocol.codec import Position
     from bus_kv.protocol.messages.snapshot import TableName
-    from nodes.storage.state.layout import Position, Scope
+    from nodes.storage.state.layout import Scope
 
 SECTION_BYTES = 8 << 20
 SECTION_SEQS = 1024
@@ -181,7 +182,7 @@ def rows_of(scope: Scope, name: str) -> str | None:
     if name == "kv":
         return records_in(scope.segments)
     if name in HISTORY:
-        selects = [f"FROM state.{name} WHERE {s.own_history}" for s in scope.segments]
+        selects = [f"FROM state.{name} WHERE space = {s.space} AND {s.own_keys}" for s in scope.segments]
         return f"({' UNION ALL '.join(selects)})" if selects else None
     if name == "forgotten":
         return "(SELECT DISTINCT * FROM state.forgotten)"
@@ -191,11 +192,6 @@ def rows_of(scope: Scope, name: str) -> str | None:
         "(SELECT client, max(floor) AS floor, max(time_ms) AS time_ms FROM state.clients "
         f"WHERE {scope.own_floors} GROUP BY client)"
     )
-
-
-def lots_of(scope: Scope) -> str:
-    spaces = [segment.space for segment in scope.segments]
-    return f"(FROM state.lots WHERE list_contains({spaces}::INTEGER[], space))"
 
 
 def _place(copy: _Copy, cursor: _Cursor) -> tuple[_Copy, str, str]:

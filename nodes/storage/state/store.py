@@ -15,10 +15,10 @@ import os
 import sys
 import threading
 import time
-from collections import deque
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import duckdb
 
@@ -33,19 +33,20 @@ from bus_kv.core.disk import (
     Load,
     Lookup,
     Mark,
+    PointQuery,
     RequestsOf,
     ScanStep,
     Sql,
     StateWrite,
 )
 from bus_kv.core.machine import Checkpointed, FlushStalled, MaintenanceFailed
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
-from bus_kv.protocol.format import FORMAT
+from bus_kv.errors import BusKVError
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
+from nodes.memory import Budget
 from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
-from nodes.storage.sandbox.check import SqlRefused
 from nodes.storage.sandbox.runner import SqlRunner
 from nodes.storage.state.conversion import convert
 from nodes.storage.state.file import (
@@ -60,7 +61,7 @@ from nodes.storage.state.file import (
 )
 from nodes.storage.state.flush import FlushWriter
 from nodes.storage.state.history import list_keys
-from nodes.storage.state.queries import NoPart, Reader, clients_of
+from nodes.storage.state.queries import Reader, clients_of, unreadable
 from nodes.storage.state.read_transactions import SqlReads
 from nodes.storage.state.retention import Retention
 from nodes.storage.state.values import collect_large
@@ -70,12 +71,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from bus_kv.core.disk import Answered, Clients, PointQuery, StateEffect
+    from bus_kv.core.disk import Answered, Clients, StateEffect
     from bus_kv.core.machine import Event
     from nodes.storage.state.file import CanReplay
-
-    OnEvent: TypeAlias = Callable[[Event], object]
-    OnFailure: TypeAlias = Callable[[DiskError], object]
 
 
 QUERIES_MAX = 4096
@@ -86,8 +84,6 @@ SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
 EXPIRY_INTERVAL_S = 0.5
 """Interval at which expired read transactions of SQL queries are ended."""
-FLUSHES_MAX = 1 << 16
-"""Capacity of the flush queue. It is never reached, because each group has at most one flush in progress."""
 RETENTION_INTERVAL_S = 60.0
 IDLE_S = 2.0
 """Maintenance interval while no flushes arrive."""
@@ -100,8 +96,8 @@ CHECKPOINT_BYTES_MIN = 1 << 20
 CHECKPOINT_BYTES_PER_KEY = 4
 """Smallest amount of WAL or of flushed operations that is worth an early checkpoint. It grows with the state, because
 a checkpoint after scattered writes rewrites DuckDB's whole index of the keys."""
-CHECKPOINT_MEMORY_SHARE = 8
-"""Rows stay in memory until a checkpoint, so the WAL is limited to the memory divided by this number."""
+CHECKPOINT_WAL_BYTES, CHECKPOINT_MEMORY_SHARE = 64 << 20, 8
+"""Rows stay in memory until a checkpoint, so the WAL is limited to this size and to this share of the memory."""
 CHECKPOINT_RETRY_S = 1.0
 CHORE_PAUSE = 2
 """Pause between two steps of a chore, as a multiple of a step's duration."""
@@ -120,40 +116,7 @@ ATTACH_TRIES_MAX = 150
 
 log = logging.getLogger("bus_kv.state")
 Item = TypeVar("Item")
-Read = TypeVar("Read", bound="PointQuery | ScanStep | Sql")
-
-
-class _Inbox(Generic[Item]):
-    """A bounded, closable queue between threads."""
-
-    def __init__(self, items_max: int) -> None:
-        self._items: deque[Item] = deque()
-        self._items_max = items_max
-        self._filled = threading.Condition()
-        self.is_closed = False
-
-    def offer(self, item: Item) -> bool:
-        with self._filled:
-            if self.is_closed or len(self._items) >= self._items_max:
-                return False
-            self._items.append(item)
-            self._filled.notify()
-            return True
-
-    def take(self, timeout_s: float | None = None) -> Item | None:
-        """Return the next item, or None on timeout or if the queue is closed."""
-        with self._filled:
-            self._filled.wait_for(lambda: self._items or self.is_closed, timeout_s)
-            return self._items.popleft() if self._items and not self.is_closed else None
-
-    def __len__(self) -> int:
-        return len(self._items)
-
-    def close(self) -> None:
-        with self._filled:
-            self.is_closed = True
-            self._items.clear()
-            self._filled.notify_all()
+Read = TypeVar("Read", bound=PointQuery | ScanStep | Sql)
 
 
 @dataclass(slots=True)
@@ -168,35 +131,28 @@ class _Chore:
 
 
 class StateStore:
-    """Executes the machine's effects on the state file. Not thread-safe.
+    """Owns the state file and the threads that use it, and executes the machine's effects.
 
-    Opening raises DiskError if the file is damaged or belongs to another log.
+    The caller recovers with `marks`, `keep_only` and `clients`, calls `start`, and then submits effects from one
+    thread. Until `close`, each query gets exactly one `Answered`. Flushes, loads and drops are atomic, run in the
+    order of submission, and are durable when they are answered. Reads may overtake them and each other.
     """
 
     def __init__(
-        self,
-        directory: Path,
-        incarnation: str,
-        *,
-        memory_mb: int = 768,
-        oplog_keep_s: float,
-        oplog_keep_bytes: int,
-        dedup_window_ms: int,
-        clients_max: int = 100_000,
-        checkpoint_wal_bytes: int = 64 << 20,
-        checkpoint_interval_s: float = 300.0,
-        sql_memory_mb: int = 1024,
-        can_replay: CanReplay | None = None,
-        format: Callable[[], int] = lambda: FORMAT,
+        self, directory: Path, incarnation: str, knobs: Knobs, can_replay: CanReplay | None, format: Callable[[], int]
     ) -> None:
-        """`format` returns the format of the data directory. The flush thread calls it."""
-        self._file = StateFile(directory, incarnation, memory_mb, can_replay)
+        """Open the file. Raises DiskError if it is damaged or belongs to another log.
+
+        `format` returns the format of the data directory. The flush thread calls it.
+        """
+        budget = Budget.of(knobs)
+        self._file = StateFile(directory, incarnation, budget.duckdb_mb, can_replay)
         self.path = self._file.path
         self.flushes, self.checkpoints = Durations(), Durations()
         self._clock = Clock()
-        self._retention = Retention(oplog_keep_s, oplog_keep_bytes, dedup_window_ms, clients_max)
-        self._checkpoint_wal_bytes = min(checkpoint_wal_bytes, (memory_mb << 20) // CHECKPOINT_MEMORY_SHARE)
-        self._checkpoint_interval_ns = int(checkpoint_interval_s * SECOND_NS)
+        self._retention = Retention(knobs)
+        self._checkpoint_wal_bytes = min(CHECKPOINT_WAL_BYTES, (budget.duckdb_mb << 20) // CHECKPOINT_MEMORY_SHARE)
+        self._checkpoint_interval_ns = int(knobs.checkpoint_interval_s * SECOND_NS)
         self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
         self._checkpoint_retry_ns: int | None = None
         """Set while the last checkpoint has failed or was postponed."""
@@ -221,15 +177,12 @@ class StateStore:
         """Clients of the last part taken. A retried flush needs them after the part is gone."""
         self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
-        self._flushes: _Inbox[StateWrite] = _Inbox(FLUSHES_MAX)
-        self._lookups: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
-        self._pages: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
-        self._sqls: _Inbox[tuple[int, Sql]] = _Inbox(SQL_QUERIES_MAX)
-        self._scan_steps: _Inbox[ScanStep] = _Inbox(QUERIES_MAX)
-        self._sql_runner, self._sql_reads = SqlRunner(sql_memory_mb), SqlReads(self._file)
+        self._flushes = SimpleQueue[StateWrite | None]()
+        """It needs no limit, because each group has at most one flush in progress."""
+        self._lookups, self._pages = SimpleQueue[PointQuery | None](), SimpleQueue[PointQuery | None]()
+        self._sqls, self._scan_steps = SimpleQueue[tuple[int, Sql] | None](), SimpleQueue[ScanStep | None]()
+        self._sql_runner, self._sql_reads = SqlRunner(budget.sql_mb), SqlReads(self._file)
         self._closing = threading.Event()
-        self._on_event: OnEvent
-        self._on_failure: OnFailure
         works: list[tuple[str, Callable[[], None]]] = [
             ("state_flush_all", self._flush_all),
             ("state_answer_lookups", partial(self._serve, self._lookups, self._lookup_reader)),
@@ -260,7 +213,7 @@ class StateStore:
 
     # ---- the interface of the running store ----
 
-    def start(self, on_event: OnEvent, on_failure: OnFailure) -> None:
+    def start(self, on_event: Callable[[Event], object], on_failure: Callable[[DiskError], object]) -> None:
         """Start the threads. They call both callbacks."""
         self._on_event, self._on_failure = on_event, on_failure
         for thread in self._threads:
@@ -269,32 +222,43 @@ class StateStore:
     def submit(self, effect: StateEffect) -> None:
         """Queue an effect without blocking. The result arrives as an event; for a flush, once it is durable."""
         if isinstance(effect, Feed):
-            return self._sql_runner.feed(effect)
-        if isinstance(effect, StateWrite):
+            self._sql_runner.feed(effect)
+        elif isinstance(effect, StateWrite):
             self._note_urgency(effect)
-            taken = self._flushes.offer(effect)
+            self._flushes.put(effect)
         elif isinstance(effect, Sql):
-            taken = self._sqls.offer((self._clock.now_ns(), effect))
+            self._offer(effect, self._sqls, (self._clock.now_ns(), effect), SQL_QUERIES_MAX)
         elif isinstance(effect, ScanStep):
-            taken = self._scan_steps.offer(effect)
+            self._offer(effect, self._scan_steps, effect, QUERIES_MAX)
         else:
-            queries = self._lookups if isinstance(effect, LOOKUPS) else self._pages
-            taken = queries.offer(effect)
-        if not taken and not self._closing.is_set():
-            self._on_event(effect.answer(Failed("the state on disk is overloaded")))
-        return None
+            self._offer(effect, self._lookups if isinstance(effect, LOOKUPS) else self._pages, effect, QUERIES_MAX)
+
+    def _offer(self, query: Read, queue: SimpleQueue[Item], item: Item, items_max: int) -> None:
+        if queue.qsize() < items_max:
+            queue.put(item)
+        elif not self._closing.is_set():
+            self._on_event(query.answer(Failed("the state on disk is overloaded")))
+
+    def _take(self, queue: SimpleQueue[Item], timeout_s: float | None = None) -> Item | None:
+        """Return the next item, or None on timeout or if the store is closing."""
+        try:
+            item = queue.get(timeout=timeout_s)
+        except Empty:
+            return None
+        return None if self._closing.is_set() else item
 
     def waiting(self) -> dict[str, int]:
         """Return the length of each queue."""
-        queries = len(self._lookups) + len(self._pages) + len(self._scan_steps)
-        return {"flushes": len(self._flushes), "queries": queries, "sql": len(self._sqls)}
+        queries = self._lookups.qsize() + self._pages.qsize() + self._scan_steps.qsize()
+        return {"flushes": self._flushes.qsize(), "queries": queries, "sql": self._sqls.qsize()}
 
     def close(self, deadline_s: float = 5.0) -> None:
         """Finish the current flush, checkpoint, and close the file. Queued effects are dropped."""
         deadline_ns = self._clock.now_ns() + int(deadline_s * SECOND_NS)
         self._closing.set()
-        for inbox in (self._flushes, self._lookups, self._pages, self._sqls, self._scan_steps):
-            inbox.close()
+        queues: list[SimpleQueue[Any]] = [self._flushes, self._lookups, self._pages, self._scan_steps]
+        for queue in queues + [self._sqls] * SQL_THREADS:
+            queue.put(None)  # wakes one thread
         self._sql_runner.close()
         while any(thread.is_alive() for thread in self._threads):
             if self._clock.now_ns() >= deadline_ns:
@@ -310,12 +274,12 @@ class StateStore:
 
     # ---- queries ----
 
-    def _serve(self, queries: _Inbox[PointQuery], reader: Reader) -> None:
-        while (query := queries.take()) is not None:
+    def _serve(self, queries: SimpleQueue[PointQuery | None], reader: Reader) -> None:
+        while (query := self._take(queries)) is not None:
             self._on_event(self._execute(query, reader.read))
 
     def _serve_sql(self) -> None:
-        while (item := self._sqls.take()) is not None:
+        while (item := self._take(self._sqls)) is not None:
             offered_ns, query = item
             spent_ns = self._clock.now_ns() - offered_ns + query.spent_ms * MILLISECOND_NS
             if spent_ns > query.timeout_ms * MILLISECOND_NS:
@@ -329,8 +293,8 @@ class StateStore:
         reads = self._sql_reads
         if sys.platform == "linux":  # elsewhere the priority belongs to the whole process
             os.nice(SQL_NICENESS)
-        while not self._scan_steps.is_closed:
-            if step := self._scan_steps.take(EXPIRY_INTERVAL_S if len(reads) else None):
+        while not self._closing.is_set():
+            if step := self._take(self._scan_steps, EXPIRY_INTERVAL_S if len(reads) else None):
                 self._on_event(self._execute(step, reads.execute))
             reads.expire()
         reads.expire(everything=True)
@@ -338,27 +302,24 @@ class StateStore:
     def _execute(self, query: Read, read: Callable[[Read], Answered]) -> Answered:
         try:
             return read(query)
-        except SqlRefused as refused:
-            return query.answer(Failed(refused.message, refused.code))
+        except BusKVError as error:  # of a user's SQL
+            return query.answer(Failed(error.message, error.code))
         except ScanRefused as error:
             return query.answer(Failed(str(error)))
-        except NoPart as error:
-            reason = str(error)
         except duckdb.Error as error:
             if is_corruption(error):
                 self._on_failure(explain(self.path, error))
-            reason = first_line(error)
+            return query.answer(unreadable(first_line(error)))
         except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("a query of the state failed")
-            reason = repr(error)
-        return query.answer(Failed(f"the state on disk cannot be read: {reason}"))
+            return query.answer(unreadable(repr(error)))
 
     # ---- flushes ----
 
     def _flush_all(self) -> None:
         try:
             while not self._closing.is_set():
-                effect = self._flushes.take(self._idle_s())
+                effect = self._take(self._flushes, self._idle_s())
                 if effect is not None:
                     began_ns = self._clock.now_ns()
                     result = self._write_until_done(effect)
@@ -484,7 +445,7 @@ class StateStore:
         freed = 0
         while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
             freed += len(effect.batches.pop().batch)
-            if freed >= FREED_AT_ONCE and not (self._flushes and self._is_urgent):
+            if freed >= FREED_AT_ONCE and (self._flushes.empty() or not self._is_urgent):
                 freed = 0
                 time.sleep(FREEING_PAUSE_S)
 

@@ -10,7 +10,6 @@ are derived from its token.
 from __future__ import annotations
 
 import operator
-from bisect import bisect_left, bisect_right
 from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -182,12 +181,7 @@ def _check(scan: Scan) -> None:
 
 def _clipped(shards: Sequence[ShardBounds], ranges: Ranges) -> list[ShardBounds]:
     """Return the intersections of these shards with the ranges."""
-    clipped = []
-    for start, end, *names in shards:
-        first, last = bisect_right(ranges, start), bisect_left(ranges, end)
-        bounds = [start] * (first % 2) + [*ranges[first:last]] + [end] * (last % 2)
-        clipped += [ShardBounds(low, high, *names) for low, high in Ranges(bounds).pairs]
-    return clipped
+    return [ShardBounds(*pair, s.keyspace, s.shard) for s in shards for pair in ranges.clipped(s.start, s.end).pairs]
 
 
 def _wanted(shards: list[ShardBounds], group: str, view: str, conditions: Sequence[Condition]) -> list[ShardBounds]:

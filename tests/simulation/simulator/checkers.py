@@ -25,8 +25,8 @@ CLOCKS_MS_MAX = 20_000
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from bus_kv.core.disk import EntryRow
-    from nodes.kv.table import Record, Table
+    from bus_kv.core.disk import EntryRow, Record
+    from nodes.kv.table import Table
     from nodes.node import NodeMachine
     from nodes.replica import Replica
     from tests.simulation.simulator.logs import Logged, Logs

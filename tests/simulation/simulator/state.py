@@ -41,9 +41,8 @@ from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Vio
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from bus_kv.core.disk import ChangeRow, ClientRow, RecordRow
+    from bus_kv.core.disk import ChangeRow, ClientRow, Record, RecordRow
     from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.table import Record
     from tests.simulation.simulator.disk import Disk
     from tests.simulation.simulator.world import World
 

@@ -64,7 +64,7 @@ class Flushing:
 
 @pytest.mark.slow
 def test_a_large_backlog_is_split_into_several_flushes(tmp_path: Path) -> None:
-    flushing, state = Flushing(), State(tmp_path, memory_mb=MEMORY_MB)
+    flushing, state = Flushing(), State(tmp_path, duckdb_memory_mb=MEMORY_MB)
     flushes = 0
     while (item := flushing.next_flush()) is not None:
         flush, on_done = item

@@ -10,9 +10,9 @@ import pytest
 
 from bus_kv.core.disk import Failed, Feed
 from bus_kv.core.machine import RowsWanted
+from bus_kv.errors import BusKVError, from_body
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.ranges import Ranges
-from nodes.storage.sandbox.check import SqlRefused
 from nodes.storage.state.snapshot import encode_rows
 from tests.support.state import ANSWER_WITHIN_S, S1, State, Writer, puts, result_of, sql_effect, tokens
 
@@ -52,15 +52,15 @@ def run(state: State, text: str, **limits: Any) -> list[Any]:
     return result_of(answered)
 
 
-def failure(state: State, text: str, **limits: Any) -> SqlRefused:
+def failure(state: State, text: str, **limits: Any) -> BusKVError:
     return failure_in(answer(state, text, **limits))
 
 
-def failure_in(result: object) -> SqlRefused:
+def failure_in(result: object) -> BusKVError:
     assert isinstance(result, Failed), result
     assert result.code in ("SQL_REFUSED", "SQL_FAILED"), result
     assert "\n" not in result.reason
-    return SqlRefused(result.code, result.reason)
+    return from_body({"code": result.code, "message": result.reason})
 
 
 # ---- results ----

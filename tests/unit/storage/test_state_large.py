@@ -116,7 +116,7 @@ def written_bytes() -> int:
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux")
 @pytest.mark.parametrize(("count", "size"), [(90, MB), slow(640, MB), slow(1500, MB // 10)])
 def test_large_values_need_little_memory_and_are_not_written_again(tmp_path: Path, count: int, size: int) -> None:
-    state, writer = State(tmp_path, memory_mb=64, checkpoint_wal_bytes=1), Writer()
+    state, writer = State(tmp_path, duckdb_memory_mb=64, checkpoint_wal_bytes=1), Writer()
     chance, keys, at_once = random.Random(1), tokens(*[b"%d" % i for i in range(count)]), 30 * MB // size
     with closing(state.store):
         for at in range(0, count, at_once):

@@ -284,7 +284,7 @@ def test_history_from_a_snapshot_is_deleted_by_size(node: Node) -> None:
     node.copy("g2")
     node.change("g2")
     node.retain()
-    node.retain(oplog_keep_bytes=70_000)
+    node.retain(oplog_keep_mb=70_000 / 2**20)
     assert [row[4] for row in node.state.contents("g2").oplog] == KEYS[1:2]
 
 

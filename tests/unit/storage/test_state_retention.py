@@ -37,7 +37,7 @@ def test_old_operations_are_deleted_by_size(tmp_path: Path, writer: Writer) -> N
     for number in range(6):
         state.do(writer.flush(puts(keys(number), b"v" * 10_000), time_ms=number))
     state.store.close()
-    state = State(tmp_path, oplog_keep_bytes=25_000)
+    state = State(tmp_path, oplog_keep_mb=25_000 / 2**20)
     state.do(writer.flush(puts(keys(9)), time_ms=9))
     state.store.close()
     state = State(tmp_path)
@@ -66,7 +66,7 @@ def test_only_the_most_recent_clients_are_kept(tmp_path: Path, writer: Writer) -
         batch = puts(keys(1), client=f"c{number}", numbers=range(number, number + 1))
         state.do(writer.flush(batch, time_ms=number))
     state.store.close()
-    state = State(tmp_path, dedup_window_ms=10, clients_max=5)
+    state = State(tmp_path, dedup_window_ms=10, dedup_clients_max=5)
     state.do(writer.flush(puts(keys(1)), time_ms=1000))
     state.store.close()
     store = open_state(tmp_path)

@@ -97,4 +97,4 @@ def test_a_scan_sees_the_state_at_its_start(state: State) -> None:
 )
 def test_conditions_are_extracted_from_an_arrow_filter(filter: Any, found: list[Any]) -> None:
     """A condition that the filter does not imply would drop rows from the result."""
-    assert conditions(str(filter), SCHEMA) == found
+    assert conditions(str(filter), SCHEMA) == [*map(tuple, found)]
