@@ -204,7 +204,7 @@ async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
             backup = Backup(console.db, folder, lambda note: report("running", note))
             await backup.plan()
             taken = described(await backup.take(lambda n: report("running", f"{n:,} rows written")))
-            report("done", f"{taken['id']}: {taken['kind']}, {taken['rows']:,} rows")
+            report("done", f"{taken.id}: {taken.kind}, {taken.rows:,} rows")
         except Exception as error:
             report("failed", str(error) or repr(error))
         console.monitor.show()

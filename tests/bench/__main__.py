@@ -13,7 +13,7 @@ import typer
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.measure import Timing
-from bus_kv.tools.bench.workloads import Distribution, Rows, Setup, Workload
+from bus_kv.tools.bench.workloads import Distribution, Setup, Workload
 from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.bench import (
     WORKLOADS,
@@ -28,7 +28,7 @@ from bus_kv.tools.cli.bench import (
     set_up,
 )
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
-from tests.bench import comparisons
+from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors

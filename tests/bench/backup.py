@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Rows, Setup
+    from bus_kv.tools.bench.workloads import Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
 CUT_INTERVAL_S = 0.1

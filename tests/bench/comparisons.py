@@ -15,7 +15,7 @@ import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.measure import run_callers
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, load, run
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Setup, Workload, load, run
 from tests.bench.rounds import P50, RATE, Spread, compare, in_turn, load_into, private_cluster
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from bus_kv.client.transactions import Transaction
     from bus_kv.tools.bench.measure import Result
     from bus_kv.tools.bench.workloads import Data
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment, Round
 
 # ---- shards, keyspaces and groups ----

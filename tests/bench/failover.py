@@ -14,7 +14,8 @@ from tests.bench.rounds import Spread, private_cluster
 
 if TYPE_CHECKING:
     from bus_kv.local.cluster import LocalCluster
-    from bus_kv.tools.bench.workloads import Rows, Setup
+    from bus_kv.tools.bench.workloads import Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
 _INTERVAL_S = 0.01

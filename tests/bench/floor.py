@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.local.cluster import ClusterError
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
 from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.tools.bench.measure import Result, Timing, run_callers
-from bus_kv.tools.bench.workloads import MANY, Rows, Setup, Workload, measure_all
+from bus_kv.tools.bench.measure import Figures, Result, Timing, run_callers
+from bus_kv.tools.bench.workloads import MANY, Setup, Workload, measure_all
 from bus_kv.tools.cli.bench import LATENCIES, cells
 from tests.bench.rounds import private_cluster
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Responded
     from bus_kv.runtime.connection import ConnectOptions
     from bus_kv.tools.bench.workloads import BenchPlan
+    from tests.bench import Rows
 
 _COLUMNS = ["workload", "callers", "keys/s", *LATENCIES, "x echo", "x log"]
 _READY_DEADLINE_S = 10.0
@@ -67,9 +68,9 @@ async def measure_floors(plan: BenchPlan, setup: Setup) -> Rows:
             setup.folder, key_bytes, plan.value_bytes, [*dict.fromkeys([*callers, MANY])], plan.timing
         )
     echo = {result.callers: result.to_json() for result in echoed}
-    log = {result["entry_operations"]: result for result in logged}
+    log: dict[int, Any] = {result["entry_operations"]: result for result in logged}
 
-    def row(name: str, result: dict[str, Any], *floors: dict[str, Any] | None) -> dict[str, Any]:
+    def row(name: str, result: Figures, *floors: Figures | None) -> dict[str, Any]:
         ratios = [floor and round(result["operations_per_s"] / floor["operations_per_s"], 3) for floor in floors]
         return dict(zip(_COLUMNS, [name, *cells(result), *ratios], strict=True))
 

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Data, Rows, Setup
+    from bus_kv.tools.bench.workloads import Data, Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
     Window = tuple[int, int]

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
     from bus_kv.client.client import Client
     from bus_kv.local.cluster import LocalCluster
-    from bus_kv.tools.bench.workloads import Rows, Setup
+    from bus_kv.tools.bench.workloads import Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
     Call = Callable[[], Awaitable[object]]

@@ -12,7 +12,8 @@ from tests.bench.rounds import Spread, load_into, private_cluster
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Rows, Setup
+    from bus_kv.tools.bench.workloads import Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
 FILTERS = {

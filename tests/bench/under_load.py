@@ -11,7 +11,8 @@ from tests.bench.rounds import P50, RATE, Spread
 from tests.bench.stores import BUS_KV, ROOT, Load, Stores, output_of, running
 
 if TYPE_CHECKING:
-    from bus_kv.tools.bench.workloads import Rows, Setup
+    from bus_kv.tools.bench.workloads import Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
 OVERLOAD = 4

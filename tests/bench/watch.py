@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from bus_kv.client.watch import Watch
     from bus_kv.local.cluster import LocalCluster
     from bus_kv.tools.bench.measure import Result
-    from bus_kv.tools.bench.workloads import Data, Rows, Setup
+    from bus_kv.tools.bench.workloads import Data, Setup
+    from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
 _READY = "ready"

@@ -331,5 +331,5 @@ class Folder:
             raise BackupError(f"{self.name}: cannot {action}: {reason}: {advice}") from None
 
 
-def _checksum(fields: dict[str, Any]) -> str:
+def _checksum(fields: dict[str, object]) -> str:
     return sha256(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()).hexdigest()

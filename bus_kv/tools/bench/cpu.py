@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.tools.bench.measure import Timing
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, load, run
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Setup, Workload, load, run
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
@@ -68,8 +69,28 @@ def _read(stat: Path) -> tuple[str, float]:
 # ---- bench --profile ----
 
 
-async def measure_profile(plan: BenchPlan, setup: Setup) -> Rows:
-    """Profile each workload in a private cluster. `cpu_us` is per operation. Raises ClusterError."""
+@dataclass(frozen=True, slots=True)
+class ThreadCost:
+    process: str
+    role: str | None
+    thread: str
+    cpu_us: float
+    """Per operation."""
+    cores: float
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    workload: str
+    callers: int
+    operations_per_s: float
+    cpu_us: float
+    cores: float
+    parts: list[ThreadCost]
+
+
+async def measure_profile(plan: BenchPlan, setup: Setup) -> list[Profile]:
+    """Profile each workload in a private cluster. Raises ClusterError."""
     setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
     async with (
         LocalCluster(setup.folder, nodes=setup.nodes, knobs=FIXED_LAYOUT) as cluster,
@@ -85,9 +106,7 @@ async def measure_profile(plan: BenchPlan, setup: Setup) -> Rows:
         return profiles
 
 
-async def _profile(
-    cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: BenchPlan
-) -> dict[str, Any]:
+async def _profile(cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: BenchPlan) -> Profile:
     callers = plan.callers_of(workload)
     await run(db, workload, data, callers, Timing(0.0, plan.timing.warmup_s))
     pids = {"client": os.getpid(), **cluster.pids}
@@ -98,19 +117,11 @@ async def _profile(
     roles = {node: "backup" for group in groups for node in group.members}
     roles |= {group.primary: "primary" for group in groups}
 
-    def cost(seconds: float) -> dict[str, float]:
-        return {"cpu_us": seconds * 1e6 / result.operations, "cores": seconds / result.seconds}
+    def cost(seconds: float) -> tuple[float, float]:
+        return seconds * 1e6 / result.operations, seconds / result.seconds
 
-    return {
-        "workload": str(workload),
-        "callers": callers,
-        "operations_per_s": round(result.operations_per_s, 1),
-        **cost(sum(used_s.values())),
-        "parts": [
-            {"process": process, "role": roles.get(process), "thread": thread, **cost(s)}
-            for (process, thread), s in used_s.items()
-        ],
-    }
+    parts = [ThreadCost(process, roles.get(process), thread, *cost(s)) for (process, thread), s in used_s.items()]
+    return Profile(str(workload), callers, round(result.operations_per_s, 1), *cost(sum(used_s.values())), parts)
 
 
 def _used_s(pids: dict[str, int], cluster: LocalCluster) -> dict[tuple[str, str], float]:

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass
 from itertools import accumulate
 from time import perf_counter_ns
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -22,6 +22,14 @@ PICKS = 1 << 16
 class Timing:
     warmup_s: float
     seconds: float
+
+
+class Figures(TypedDict):
+    callers: int
+    operations: int
+    seconds: float
+    operations_per_s: float
+    latency_ms: dict[str, float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +52,7 @@ class Result:
         rank = min(int(count * percentile / 100), count - 1)
         return self.latencies_ns[rank] / 1e6
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> Figures:
         percentiles = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "max": 100.0}
         return {
             "callers": self.callers,

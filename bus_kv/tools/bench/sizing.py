@@ -8,12 +8,12 @@ import os
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench.cpu import cpu_s, peak_bytes
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Rows, Setup
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Setup
 
 SINGLE_WRITES_MAX = 2000
 
 
-async def measure_sizing(plan: BenchPlan, setup: Setup) -> Rows:
+async def measure_sizing(plan: BenchPlan, setup: Setup) -> list[dict[str, object]]:
     """Write keys of 16 bytes with random values: from one caller, then from many, then again. Raises ClusterError.
 
     A row has the CPU time per write of the primary, of a backup and of NATS, and the sizes on the primary afterwards.
@@ -33,7 +33,7 @@ async def measure_sizing(plan: BenchPlan, setup: Setup) -> Rows:
             for number in numbers:
                 await db.put(f"key:{number:012}", os.urandom(plan.value_bytes))
 
-        rows = []
+        rows: list[dict[str, object]] = []
         for name, count, callers in (
             ("one caller", min(plan.keys, SINGLE_WRITES_MAX), 1),
             (f"{plan.keys:,} keys", plan.keys, plan.callers),

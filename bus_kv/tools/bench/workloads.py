@@ -8,7 +8,7 @@ from enum import StrEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.tools.bench.measure import Result, Timing, pick, run_callers
+from bus_kv.tools.bench.measure import Figures, Result, Timing, pick, run_callers
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
     from bus_kv.client.client import Client
 
-
-Rows = list[dict[str, Any]]
 
 MANY = 1000
 """Keys per put_many and per scan."""
@@ -83,13 +81,17 @@ class Setup:
     """Prints a progress message."""
 
 
+class WorkloadFigures(Figures):
+    workload: str
+
+
 async def measure_all(
     db: Client, plan: BenchPlan, data: Data, note: Callable[[str], None], *, is_shared: bool
-) -> list[dict[str, Any]]:
+) -> list[WorkloadFigures]:
     """Measure each workload with one caller and with many. In a shared cluster, delete the keys afterwards."""
     note(f"loading {plan.keys:,} keys")
     await load(db, data)
-    results = []
+    results: list[WorkloadFigures] = []
     try:
         for workload in plan.workloads:
             for callers in dict.fromkeys([1, plan.callers_of(workload)]):

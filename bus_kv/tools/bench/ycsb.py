@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from time import perf_counter, perf_counter_ns
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from bus_kv.errors import BusyError, OutcomeUnknown
 from bus_kv.local.cluster import ClusterError
@@ -88,7 +88,7 @@ class YcsbRow:
     nodes_cpu_us: float | None
     """The CPU time of all nodes per operation. None in a shared cluster, and without /proc."""
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, object]:
         return {"workload": self.workload, "mix": self.mix, **self.result.to_json(), "nodes_cpu_us": self.nodes_cpu_us}
 
 

@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
+from msgspec import Struct
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
+from bus_kv.protocol.codec import unshaped
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, in_thread, is_confirmed, stop_on_sigterm
 from bus_kv.tools.cli.data import duration_ms
@@ -139,25 +141,31 @@ async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool,
     except BackupError:
         await delete_old()  # the disk may be full
         raise
-    seconds, fields = time.monotonic() - started_s, described(manifest)
-    call.out.document({**fields, "seconds": round(seconds, 3)})
-    call.out.line(
-        f"backup {manifest.id}: {fields['kind']}, {fields['rows']:,} rows, {fields['bytes']:,} bytes "
-        f"in {seconds:,.1f} s"
-    )
+    seconds, taken = time.monotonic() - started_s, described(manifest)
+    call.out.document({**unshaped(taken), "seconds": round(seconds, 3)})
+    call.out.line(f"backup {taken.id}: {taken.kind}, {taken.rows:,} rows, {taken.bytes:,} bytes in {seconds:,.1f} s")
     await delete_old()
 
 
-def described(manifest: Manifest) -> dict[str, Any]:
-    kinds = {"incremental" if saved.previous else "full" for saved in manifest.keyspaces.values()}
-    return {
-        "id": manifest.id,
-        "time": time_text(manifest.time_ms),
-        "kind": kinds.pop() if len(kinds) == 1 else "mixed",
-        "keyspaces": [*manifest.keyspaces],
-        "rows": sum(file.rows for file in manifest.files),
-        "bytes": sum(file.bytes for file in manifest.files),
-    }
+class BackupSummary(Struct, omit_defaults=True):
+    id: str
+    time: str
+    kind: Literal["full", "incremental", "mixed", "damaged"]
+    keyspaces: list[str]
+    rows: int | None = None
+    bytes: int | None = None
+
+
+def described(manifest: Manifest) -> BackupSummary:
+    are_incremental = {bool(saved.previous) for saved in manifest.keyspaces.values()}
+    return BackupSummary(
+        id=manifest.id,
+        time=time_text(manifest.time_ms),
+        kind="mixed" if len(are_incremental) != 1 else "incremental" if any(are_incremental) else "full",
+        keyspaces=[*manifest.keyspaces],
+        rows=sum(file.rows for file in manifest.files),
+        bytes=sum(file.bytes for file in manifest.files),
+    )
 
 
 async def backup_list(
@@ -172,11 +180,11 @@ async def backup_list(
     """
     from bus_kv.tools.backup.folder import Damaged, time_of
 
-    def describe(folder: Folder, id: str) -> dict[str, Any]:
+    def describe(folder: Folder, id: str) -> BackupSummary:
         try:
             return described(folder.manifest(id))
         except Damaged:
-            return {"id": id, "time": time_text(time_of(id)), "kind": "damaged", "keyspaces": []}
+            return BackupSummary(id, time_text(time_of(id)), "damaged", keyspaces=[])
 
     with opened(location) as folder:
         ids = await in_thread(folder.require_ids)
@@ -184,12 +192,12 @@ async def backup_list(
     call.out.document({"backups": backups, "count": len(ids)})
     call.out.table(
         ["id", "time", "kind", "rows", "bytes", "keyspaces"],
-        [[b["id"], b["time"], b["kind"], b.get("rows"), b.get("bytes"), ids_text(b["keyspaces"])] for b in backups],
+        [[b.id, b.time, b.kind, b.rows, b.bytes, ids_text(b.keyspaces)] for b in backups],
     )
     if len(ids) > last:
         call.out.note(f"{len(ids):,} backups since {time_text(time_of(ids[0]))}; see --last")
     age_ms = time.time() * 1000 - time_of(ids[-1])
-    is_damaged = backups[-1]["kind"] == "damaged"
+    is_damaged = backups[-1].kind == "damaged"
     if max_age is not None and (is_damaged or abs(age_ms) > max_age):
         problem = "damaged" if is_damaged else f"{age_ms / 1000:,.0f} s old"
         call.out.warning(f"the newest backup is {problem}: read the log of `bus-kv backup`")

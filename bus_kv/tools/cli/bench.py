@@ -5,17 +5,26 @@ from __future__ import annotations
 import contextlib
 import secrets
 import tempfile
+from dataclasses import astuple
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.runtime.interpreter import is_optimized
 from bus_kv.tools.bench import cpu, ycsb
-from bus_kv.tools.bench.measure import Timing
+from bus_kv.tools.bench.measure import Figures, Timing
 from bus_kv.tools.bench.sizing import measure_sizing
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Distribution, Rows, Setup, Workload, measure_all
+from bus_kv.tools.bench.workloads import (
+    FIXED_LAYOUT,
+    BenchPlan,
+    Distribution,
+    Setup,
+    Workload,
+    WorkloadFigures,
+    measure_all,
+)
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
 from bus_kv.tools.cli.progress import phase_bar
 
@@ -106,13 +115,13 @@ async def bench(
     settings = {"private_cluster": not call.names_nats, "plan": plan}
     with set_up(call, data, nodes) as setup:
         if profile:
-            rows = await cpu.measure_profile(plan, setup)
-            call.out.document({"settings": settings, "profile": rows})
-            _print_profiles(call, rows)
+            profiles = await cpu.measure_profile(plan, setup)
+            call.out.document({"settings": settings, "profile": profiles})
+            _print_profiles(call, profiles)
         elif sizing:
-            rows = await measure_sizing(plan, setup)
-            call.out.document({"settings": settings, "sizing": rows})
-            call.out.table([*rows[0]], [[*row.values()] for row in rows])
+            sizes = await measure_sizing(plan, setup)
+            call.out.document({"settings": settings, "sizing": sizes})
+            call.out.table([*sizes[0]], [[*row.values()] for row in sizes])
         else:
             rows = await _measure(call, plan, setup)
             call.out.document({"settings": settings, "workloads": rows})
@@ -134,7 +143,7 @@ def set_up(call: Call, data: Path, nodes: int) -> Iterator[Setup]:
         yield Setup(Path(folder).absolute(), nodes, call.out.note)
 
 
-async def _measure(call: Call, plan: BenchPlan, setup: Setup) -> Rows:
+async def _measure(call: Call, plan: BenchPlan, setup: Setup) -> list[WorkloadFigures]:
     """Measure the cluster at --nats, or a private one."""
     async with _private_cluster(call, setup) as cluster:
         data = plan.data(_new_prefix())
@@ -152,7 +161,7 @@ async def _ycsb(call: Call, setup: Setup, records: int, callers: int, timing: Ti
     results = [row.to_json() for row in rows]
     call.out.document({"settings": {"private_cluster": cluster is not None, "plan": plan}, "workloads": results})
     columns = ["workload", "mix", "callers", "ops/s", *LATENCIES]
-    lines = [[r["workload"], r["mix"], *cells(r)] for r in results]
+    lines = [[row.workload, row.mix, *cells(row.result.to_json())] for row in rows]
     if rows[0].nodes_cpu_us is not None:
         columns += ["nodes' CPU us/op"]
         lines = [[*line, row.nodes_cpu_us] for line, row in zip(lines, rows, strict=True)]
@@ -175,14 +184,14 @@ def _new_prefix() -> str:
     return f"bench-{secrets.token_hex(4)}/"
 
 
-def cells(result: dict[str, Any]) -> list[Any]:
+def cells(result: Figures) -> list[object]:
     """Return the callers, the keys per second and the `LATENCIES` of a result."""
     return [result["callers"], round(result["operations_per_s"]), *result["latency_ms"].values()]
 
 
-def _print_profiles(call: Call, profiles: Rows) -> None:
+def _print_profiles(call: Call, profiles: list[cpu.Profile]) -> None:
     for p in profiles:
-        call.out.line(f"{p['workload']}, {p['callers']} callers: {p['operations_per_s']:,.0f} keys/s")
-        rows = [[*part.values()] for part in p["parts"]]
-        rows += [["sum", None, None, p["cpu_us"], p["cores"]]]
+        call.out.line(f"{p.workload}, {p.callers} callers: {p.operations_per_s:,.0f} keys/s")
+        rows = [astuple(part) for part in p.parts]
+        rows += [("sum", None, None, p.cpu_us, p.cores)]
         call.out.table(["process", "role", "thread", "CPU us/key", "cores"], rows)

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import perf_counter, time
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
@@ -19,7 +19,7 @@ from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import Consistency
 from bus_kv.tools.cli.dump import KNOBS, create_keyspaces
-from bus_kv.tools.cli.load_bucket import BucketCopy, ExtraKeys
+from bus_kv.tools.cli.load_bucket import BucketCopy, Destination, ExtraKeys
 from bus_kv.tools.cli.progress import load_bar
 from bus_kv.tools.load.bucket import Bucket
 from bus_kv.tools.load.dump import DumpReader
@@ -95,11 +95,11 @@ async def load(
     - `bus-kv load --from-bucket sessions --keyspace sessions --follow`
     """
     shape = Shape(key_column, value_column, json_value)
-    where = {"keyspace": keyspace, "consistency": consistency and str(consistency)}
+    level = consistency and str(consistency)
     if from_bucket is not None:
         if file or format or progress or restart or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
-        where["keyspace"] = keyspace or "default"
+        where: Destination = {"keyspace": keyspace or "default", "consistency": level}
         return await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where)
     if follow or bucket_config or extra_keys:
         raise UsageError("--follow, --extra-keys and --bucket-config need --from-bucket")
@@ -110,10 +110,11 @@ async def load(
         raise typer.BadParameter(f"cannot infer the format of {file}: use --format")
     source = "stdin" if file == "-" else file
     with _opened(file) as stream:
-        saved = _progress_file(call, file, stream, progress, {"format": str(kind), **vars(shape), **where})
+        settings = {"format": str(kind), **vars(shape), "keyspace": keyspace, "consistency": level}
+        saved = _progress_file(call, file, stream, progress, settings)
         if restart and saved is not None:
             saved.remove()
-        loader = _Loader(call, stream, kind, shape, skip_bad, saved, where)
+        loader = _Loader(call, stream, kind, shape, skip_bad, saved, keyspace, level)
         try:
             await call.with_client(loader.run, KNOBS)
         except BadRow as error:
@@ -146,7 +147,7 @@ async def _load_bucket(
     follow: bool,
     skip_bad: bool,
     extra_keys: ExtraKeys | None,
-    where: dict[str, Any],
+    where: Destination,
 ) -> None:
     if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
         raise UsageError(f"{name!r} is not the name of a bucket; see `nats kv ls`")
@@ -182,7 +183,7 @@ def _is_regular(stream: BinaryIO) -> bool:
 
 
 def _progress_file(
-    call: Call, file: str, stream: BinaryIO, path: Path | None, settings: dict[str, Any]
+    call: Call, file: str, stream: BinaryIO, path: Path | None, settings: dict[str, object]
 ) -> ProgressFile | None:
     """Return the progress file of this load, or None for a pipe, which cannot be resumed."""
     if file == "-" or not _is_regular(stream):
@@ -204,7 +205,8 @@ class _Loader:
     shape: Shape
     skip_bad: bool
     saved: ProgressFile | None
-    where: dict[str, Any]
+    keyspace: str | None
+    consistency: str | None
     done: Done = field(default_factory=Done)
     rows_before: int = 0
     """Rows loaded by earlier runs."""
@@ -223,7 +225,7 @@ class _Loader:
             file = dump = await self._read(lambda: DumpReader(self.stream))
             if dump.contents is not None:
                 keyspaces = dump.contents.keyspaces
-                await create_keyspaces(self.call, db, keyspaces, self.where["keyspace"])
+                await create_keyspaces(self.call, db, keyspaces, self.keyspace)
                 known = (await db.map()).keyspaces
                 self._at_quorum = {name for name in known if known[name].consistency == "one"}
         else:
@@ -318,14 +320,14 @@ class _Loader:
 
     async def _put(self, db: Client, chunk: RowChunk) -> None:
         keyspace = self._keyspace_of(chunk)
-        level = self.where["consistency"] or ("quorum" if keyspace in self._at_quorum else None)
+        level = self.consistency or ("quorum" if keyspace in self._at_quorum else None)
         chunk.drop_expired(int(time() * 1000))
         for ttl_ms, pairs in chunk.by_ttl().items():
             expires_at = chunk.expires_at if ttl_ms is None else None
             await db.put_many(pairs, ttl_ms=ttl_ms, expires_at=expires_at, keyspace=keyspace, consistency=level)
 
     def _keyspace_of(self, chunk: RowChunk) -> str:
-        return self.where["keyspace"] or chunk.keyspace or "default"
+        return self.keyspace or chunk.keyspace or "default"
 
     async def _finish_oldest(self, advance: Callable[[], None]) -> None:
         """Wait for the oldest chunk and record the progress up to its end."""

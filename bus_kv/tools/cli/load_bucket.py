@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from time import perf_counter, time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypedDict, TypeVar
 
 from bus_kv.errors import BusKVError, RequestError
 from bus_kv.protocol.batch import check_keys, check_values
@@ -47,6 +47,11 @@ class ExtraKeys(StrEnum):
     KEEP = "keep"
 
 
+class Destination(TypedDict):
+    keyspace: str
+    consistency: str | None
+
+
 @dataclass
 class BucketCopy:
     call: Call
@@ -54,8 +59,7 @@ class BucketCopy:
     follow: bool
     skip_bad: bool
     extra_keys: ExtraKeys | None
-    where: dict[str, Any]
-    """The keyspace and the consistency level."""
+    where: Destination
     rows: int = 0
     deleted: int = 0
     """Keys that were removed or left out because the bucket marks them as deleted, or they have expired."""

@@ -230,7 +230,7 @@ class Bucket:
 
     # ---- requests to JetStream ----
 
-    async def _call(self, subject: str, fields: dict[str, Any]) -> dict[str, Any]:
+    async def _call(self, subject: str, fields: dict[str, object]) -> dict[str, Any]:
         await self._send(subject, fields)
         body = (await self._receive()).body
         reply: dict[str, Any] = json.loads(body or b"{}")
@@ -250,7 +250,7 @@ class Bucket:
             raise failure(f"JetStream cannot read bucket {self.name}: {error.get('description')}")
         return reply
 
-    async def _send(self, subject: str, fields: dict[str, Any] | None, is_pull: bool = False) -> None:
+    async def _send(self, subject: str, fields: dict[str, object] | None, is_pull: bool = False) -> None:
         self._correlation += 1
         reply = self._pull_inbox if is_pull else ""
         self._received = asyncio.Queue()

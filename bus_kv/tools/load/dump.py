@@ -88,9 +88,9 @@ class DumpWriter:
 _lines = msgspec.json.Encoder().encode_lines
 
 
-def _fields(row: DumpRow) -> dict[str, Any]:
+def _fields(row: DumpRow) -> dict[str, object]:
     keyspace, key, value, version, expires_at = row
-    fields: dict[str, Any]
+    fields: dict[str, object]
     try:
         fields = {"keyspace": keyspace, "key": key.decode(), "value": value.decode()}
     except UnicodeDecodeError:

@@ -52,7 +52,7 @@ class Record(NamedTuple):
     line: int
     """The first line of the row, or the row number for Parquet. Both start at 1."""
     end: Position
-    cells: dict[str, Any]
+    cells: dict[str, object]
     problem: str = ""
     """The parse error, if any. `cells` is empty in that case."""
     text: bytes = b""
@@ -137,7 +137,7 @@ def json_record(text: bytes, end: Position) -> Record:
     return Record(end.line, end, cells, problem, text)
 
 
-def json_cells(text: bytes) -> tuple[dict[str, Any], str]:
+def json_cells(text: bytes) -> tuple[dict[str, object], str]:
     """Parse a line. Return the object and an error message, one of which is empty."""
     try:
         cells = _JSON.decode(text.decode())
@@ -200,7 +200,7 @@ class Csv:
                     raise self._lost(line, self._problem)
             elif has_odd_quote and any(re.match(r'\s+"', cell) for cell in cells):
                 raise self._lost(line, "a space precedes a quote")
-            named = {} if self._problem else dict(zip(self.columns, cells, strict=True))
+            named: dict[str, object] = {} if self._problem else dict(zip(self.columns, cells, strict=True))
             yield Record(line, end, named, self._problem)
         if end == self._header and end.line > 1:
             raise RowsError(f"lines 1 to {end.line} are the header and no row follows: check its quotes")
@@ -231,7 +231,7 @@ class Done(msgspec.Struct):
 
 @dataclass
 class _Saved:
-    load: dict[str, Any]
+    load: dict[str, object]
     done: Done
 
 
@@ -240,7 +240,7 @@ class ProgressFile:
     """The saved progress of a load. `load` identifies the file, the target and the options, and must match."""
 
     path: Path
-    load: dict[str, Any]
+    load: dict[str, object]
 
     def read(self) -> Done | None:
         """Return the saved progress of this load, or None. Raises OSError."""
@@ -261,7 +261,7 @@ class ProgressFile:
         self.path.unlink(missing_ok=True)
 
 
-def identity(stream: BinaryIO) -> dict[str, Any]:
+def identity(stream: BinaryIO) -> dict[str, object]:
     """Return a fingerprint of the file and rewind the stream."""
     about = os.fstat(stream.fileno())
     head = hashlib.sha256(stream.read(HEAD_BYTES)).hexdigest()
@@ -269,7 +269,7 @@ def identity(stream: BinaryIO) -> dict[str, Any]:
     return {"size_bytes": about.st_size, "mtime_ns": about.st_mtime_ns, "head": head}
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, object]:
     value = dict(pairs)
     if len(value) != len(pairs):
         raise ValueError("a name appears twice in one object")

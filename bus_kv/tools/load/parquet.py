@@ -181,11 +181,11 @@ class ParquetRows:
         return [None if count is None else text(count, fine_count) for count, fine_count in pairs]
 
 
-def _zipped(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
+def _zipped(columns: dict[str, list[Any]]) -> list[dict[str, object]]:
     return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
 
 
-def _objects(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
+def _objects(columns: dict[str, list[Any]]) -> list[dict[str, object]]:
     """Return JSON objects. Bytes take the form of a list's items if another field has their name `<name>_b64`."""
     return _zipped({n: to_json(c) if f"{n}_b64" in columns else c for n, c in columns.items()})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-import binascii
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -121,7 +121,7 @@ _PLAIN_FIELDS = frozenset([*Shape().wanted(), "keyspace", "version", "expires_at
 _is_id = lru_cache(maxsize=64)(is_id)
 
 
-def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
+def _bytes_of(cells: dict[str, object], name: str) -> bytes:
     cell, encoded = cells.get(name), cells.get(f"{name}_b64")
     if encoded:
         if cell not in (None, ""):  # CSV has no null
@@ -137,10 +137,10 @@ def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
         raise BadRow(f"{name} is neither text nor bytes; use --json-value to store whole rows")
     if encoded is None:
         raise BadRow(f"{name} is missing")
-    try:
-        return base64.b64decode(encoded, validate=True)
-    except (binascii.Error, TypeError, ValueError):
-        raise BadRow(f"{name}_b64 is not base64 text") from None
+    if isinstance(encoded, str | bytes):
+        with suppress(ValueError):
+            return base64.b64decode(encoded, validate=True)
+    raise BadRow(f"{name}_b64 is not base64 text")
 
 
 def _ttl_ms(cell: Any) -> int | None:
