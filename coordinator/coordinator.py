@@ -19,9 +19,8 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
-from bus_kv.protocol.events import decode_operation
+from bus_kv.protocol.events import decode_operation, decode_suspicion
 from bus_kv.protocol.format import UnusableFormat
-from bus_kv.protocol.messages.events import decode_suspicion
 from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.replies import failure_headers
 from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, delta, settings_of, stored_map, to_document
@@ -57,6 +56,11 @@ EVENT_BYTES_MAX = 16 << 10
 
 
 class CoordinatorMachine:
+    """A `Machine` (bus_kv/core/machine.py) whose only durable state is the map in the store.
+
+    It may stop at any moment, and two may believe that they are active: the compare-and-set decides between them.
+    """
+
     is_full = has_deferred = False
 
     def __init__(self, config: CoordinatorConfig, knobs: Knobs) -> None:
@@ -158,7 +162,7 @@ class CoordinatorMachine:
         match message.channel:
             case "suspect":
                 report, now_ns = decode_suspicion(message.body), self._context.now_ns
-                self._detector.on_suspicion(message.name, report["by"], report["reason"], now_ns)
+                self._detector.on_suspicion(message.name, report.by, report.reason, now_ns)
             case "heartbeat":
                 self._monitor.on_heartbeat(decode_heartbeat(message.body))
             case "coordinator":

@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 
 
 class Control:
+    """Passes each message from a server to its handler. The message has its declared shape by then."""
+
     def __init__(
         self,
         node: Context,

@@ -37,13 +37,12 @@ from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages.base import to_wire
-from bus_kv.protocol.messages.events import decode_change
+from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import (
     NodeState,
     ShardMap,
-    apply_delta,
     are_different_clusters,
     changed_records,
     document_change,
@@ -469,10 +468,10 @@ class NodeMachine(Context):
 
     def _on_delta(self, message: Received) -> None:
         try:
-            change = decode_change(message.body)
+            change = decode_delta(message.body)
         except MalformedRequest as error:
             return self.drop("map", error)
-        is_foreign = are_different_clusters(self.map.cluster, change["cluster"])
+        is_foreign = are_different_clusters(self.map.cluster, change.cluster)
         map = None if is_foreign else apply_delta(self.map, change)
         if map is None or not can_use(FORMATS, map.format):
             self.fetch_map()  # any client can publish a change, so only the store can halt the node

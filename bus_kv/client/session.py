@@ -20,10 +20,10 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.messages.events import decode_change
+from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import CheckedTxn, DataRequest
-from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public
+from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
@@ -328,7 +328,7 @@ class Session(Router):
         if self.map is None:
             return
         try:
-            new = apply_delta(self.map, decode_change(body))
+            new = apply_delta(self.map, decode_delta(body))
         except UNREADABLE:
             new = None
         if new is None:

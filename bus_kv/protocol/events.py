@@ -1,4 +1,4 @@
-"""The events on `event.operation` and `event.failover`. Any client can publish one, so no decision depends on them."""
+"""The events on `event.suspect`, `event.operation` and `event.failover`. Any client can publish one."""
 
 from collections.abc import Mapping
 from typing import Annotated, Literal
@@ -61,6 +61,16 @@ class OperationEvent(OperationRecord, frozen=True):
     kind: EventKind
 
 
+class SuspectEvent(Struct, kw_only=True):
+    """A client or a node reports on `event.suspect.<node>` that this node does not answer. It only causes a probe."""
+
+    node: str = ""
+    group: str = ""
+    """These two are for people who listen. The subject names the node."""
+    by: Text
+    reason: Text
+
+
 class Suspected(Struct):
     """`by` got no reply from `node`. The coordinator has then sent it `probes` probes."""
 
@@ -106,6 +116,11 @@ class TruncationEvent(Struct):
     group: Id
     node: Id
     truncated_after: Count
+
+
+def decode_suspicion(body: bytes) -> SuspectEvent:
+    """Raises MalformedRequest."""
+    return shaped(decode_body(body)[1], SuspectEvent)
 
 
 def decode_operation(body: bytes) -> OperationRecord:

@@ -506,7 +506,7 @@ def from_public(public: PublicMap) -> ShardMap:
     shards = {s.id: shard_from_public(unshaped(s)) for s in public.shards}
     keyspaces = {name: shaped(unshaped(k), Keyspace) for name, k in public.keyspaces.items()}
     nodes = {node.id: shaped(unshaped(node), Node) for node in public.nodes}
-    return _checked(ShardMap(public.map_version, 0, "", keyspaces, groups, shards, nodes, format=public.format))
+    return checked_map(ShardMap(public.map_version, 0, "", keyspaces, groups, shards, nodes, format=public.format))
 
 
 def shard_from_public(fields: dict[str, Any]) -> Shard:
@@ -514,7 +514,7 @@ def shard_from_public(fields: dict[str, Any]) -> Shard:
     return shaped({**fields, "state": fields.get("change", "ok")}, Shard)
 
 
-def _checked(map: ShardMap) -> ShardMap:
+def checked_map(map: ShardMap) -> ShardMap:
     """Return the map. Raises ValueError if its records contradict each other."""
     for id, group in map.groups.items():
         if group.id != id or not group.member(group.primary):
@@ -586,10 +586,7 @@ def _removed(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
 
 
 def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
-    """Return the body of `event.map`: the changed records, with the public fields and those that nodes need.
-
-    `writers` distinguishes maps with the same version, which can exist after the store has lost changes (R10).
-    """
+    """Return the body of a `MapDelta`. Its records have the public fields and those that nodes need."""
     changed = new.public_shards(changed_records(old.shards, new.shards).values())
     shards = [unshaped(shard) | _rare(new.shards[shard.id]) for shard in changed]
     return {
@@ -618,41 +615,6 @@ def _delta_group(group: Group) -> dict[str, Any]:
     incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
     roles = {"members": [m.node for m in group.members], "learners": [m.node for m in group.learners]}
     return {**group_to_document(group), **roles, "incarnations": incarnations}
-
-
-def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:
-    """Apply a decoded delta, or ignore a stale one. Return None if it does not follow `old` or is inconsistent."""
-    if change["map_version"] <= old.map_version:
-        return old
-    before, writer = change["writers"]
-    if change["previous"] != old.map_version or old.writer not in ("", before):
-        return None
-    new = ShardMap(
-        change["map_version"],
-        change["last_epoch"],
-        writer,
-        _updated(old.keyspaces, change["keyspaces"], change["removed_keyspaces"]),
-        _updated(old.groups, {g.id: g for g in change["groups"]}, change["removed_groups"]),
-        _updated(old.shards, {s.id: s for s in change["shards"]}, change["removed"]),
-        _updated(old.nodes, {n.id: n for n in change["nodes"]}, change["removed_nodes"]),
-        change["settings"],
-        change["lost_epochs"],
-        old.merged if change["merged"] is None else change["merged"],
-        old.was if change["was"] is None else tuple(change["was"]),
-        change["format"],
-        change["cluster"],
-    )
-    try:
-        return _checked(new)
-    except ValueError:
-        return None
-
-
-def _updated(old: dict[str, T], changed: dict[str, T], removed: list[str]) -> dict[str, T]:
-    if not (changed or removed):
-        return old
-    gone = {*removed}
-    return {id: record for id, record in old.items() if id not in gone} | changed
 
 
 # ---- the document ----
@@ -690,7 +652,7 @@ def from_document(document: dict[str, Any]) -> ShardMap:
     shards = {id: {**_with_bounds(s), "id": id} for id, s in document["shards"].items()}
     was = [*map(_with_bounds, document["was"])]
     head = _read({**document, "groups": {}, "shards": shards, "was": was}, ShardMap)
-    return _checked(replace(head, groups=groups))
+    return checked_map(replace(head, groups=groups))
 
 
 def stored_map(document: dict[str, Any] | None, known: ShardMap | None = None) -> ShardMap:
@@ -702,7 +664,7 @@ def stored_map(document: dict[str, Any] | None, known: ShardMap | None = None) -
     try:
         if known and document and document["shards"] == known._index.document:
             head = from_document({**document, "shards": {}})
-            return _checked(replace(head, shards=known.shards))
+            return checked_map(replace(head, shards=known.shards))
         return ShardMap() if document is None else from_document(document)
     except (KeyError, TypeError, ValueError, AttributeError):
         return ShardMap()

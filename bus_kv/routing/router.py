@@ -33,7 +33,8 @@ from bus_kv.errors import (
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
-from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
+from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
+from bus_kv.protocol.events import SuspectEvent
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
 from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
@@ -527,8 +528,8 @@ class Router:
         self.peers.silent_groups[id] = reason
         if now_ns >= self.peers[group.primary].next_report_ns:
             self.peers[group.primary].next_report_ns = now_ns + self._suspect_after_ns
-            event = {"node": group.primary, "group": id, "by": self._name, "reason": reason}
-            self._publish(self._subjects.suspect_event(group.primary), encode_json(event))
+            event = SuspectEvent(node=group.primary, group=id, by=self._name, reason=reason)
+            self._publish(self._subjects.suspect_event(group.primary), encode_json(unshaped(event)))
 
     def _abandon_attempt(self, pending: PendingBatch, now_ns: int) -> None:
         if message := pending.message:

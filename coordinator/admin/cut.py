@@ -1,6 +1,6 @@
 """Takes a cut: one position per group, such that together they are one moment (bus_kv/tools/backup/DESIGN.md).
 
-The coordinator sends `drain`, `stop` and `resume` to all primaries, each after the last reply to the step before.
+The coordinator sends `Drain`, `Stop` and `Resume` to all primaries, each after the last reply to the step before.
 nodes/groups/cut.py is their side. A cut is tried once and stores nothing. If it is void, the caller asks again.
 """
 

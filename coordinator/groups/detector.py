@@ -88,6 +88,8 @@ class _NodeRecord:
 
 
 class Detector:
+    """Takes heartbeats, suspicions and the time, and keeps the set `down`. It sends nothing itself."""
+
     def __init__(self, knobs: Knobs, settings: Settings) -> None:
         self._knobs = knobs
         self.settings = settings

@@ -242,8 +242,9 @@ class Attempt:
     def is_sealed(self) -> bool:
         """Whether the last active configuration can no longer commit.
 
-        That takes promises that intersect every majority. The old primary's promise alone counts only if the attempt
-        started with too few members for that; see `_can_be_sealed`.
+        That takes promises that intersect every majority: the old primary then finds no majority that still
+        acknowledges its entries, even if it is alive and knows nothing of the failover. The old primary's promise alone
+        counts only if the attempt started with too few members for that; see `_can_be_sealed`.
         """
         last = self.group.last_active
         if last is None or last.intersects_every_majority(self.sealed):
@@ -290,7 +291,11 @@ class Attempt:
 
 
 class Takeovers:
-    """Drives the attempts that this coordinator has recorded in the map."""
+    """Drives the attempts that this coordinator has recorded in the map, from the seal to the opening.
+
+    It repeats each request until it has a reply, and tells `next_groups` how the attempts stand (`view.attempts`).
+    Nothing here has to survive a crash: the next coordinator finds a RECOVERING record, and begins a later attempt.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context, self._view = context, context.view
@@ -299,7 +304,7 @@ class Takeovers:
         """Group -> its refused attempt, and the earliest time for the next one."""
 
     def begin(self, groups: list[Group]) -> None:
-        """Start an attempt for each record that this coordinator has just written (I2)."""
+        """Start an attempt for each record that this coordinator has just written. No other one drives it (I2)."""
         context = self._context
         assert context.map is not None
         for group in groups:
@@ -425,7 +430,10 @@ class Takeovers:
 
 
 def _activated(group: Group) -> Group:
-    """Mark an opened epoch ACTIVE. Its primary starts to serve when it sees this in the map."""
+    """Mark an opened epoch ACTIVE. Its primary starts to serve when it sees this in the map.
+
+    It must not serve earlier. Until now the next attempt would seal the *old* members, and miss what the new ones have.
+    """
     return replace(group, state=GroupState.ACTIVE, last_active=None, attempts=())
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, Overloaded
@@ -22,6 +22,7 @@ from nodes.kv.request import Request
 if TYPE_CHECKING:
     from bus_kv.protocol.batch import Version
     from bus_kv.protocol.messages.base import Reply
+    from bus_kv.protocol.replies import ScanPage
     from bus_kv.protocol.watch import Point, Read, Wait
     from nodes.context import Context
     from nodes.kv.changes import Respond
@@ -181,17 +182,17 @@ class Feeds:
 def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
     """Scan a page of the first segment at QUORUM. The tokens of the page get the position at which it was read."""
 
-    def on_page(request: Request, page: dict[str, Any] | BusKVError) -> None:
+    def on_page(request: Request, page: ScanPage | BusKVError) -> None:
         if isinstance(page, BusKVError):
             return respond(page)
-        has_more = page["next"] is not None and page["next"] < tokens[1]
-        done, *rest = cut(read.segments[:1], [page["next"]] if has_more else [])
+        following = page["next"]
+        done, *rest = cut(read.segments[:1], [following] if following and following < tokens[1] else [])
         values = [
             KeyChange(
                 op="put",
                 key=key_in(i["key"]),
                 value=i.get("value"),
-                version=i["version"],
+                version=(i["version"][0], i["version"][1]),
                 expires_at=i.get("expires_at"),
             )
             for i in page["items"]

@@ -11,7 +11,7 @@ Every change of a group's primary or members begins a new epoch. A coordinator d
   W members, a majority.
 - Activate. The coordinator marks the attempt ACTIVE in the map, and the primary starts to serve.
 
-Messages carry the group's configuration in the field `record`.
+The messages are in bus_kv/protocol/messages/failover.py.
 
 This module validates each step; `ReplicatedLog.promise`, `open` and `activate` execute it. Any message may arrive late,
 twice, or from a coordinator whose attempt was superseded. R1–R13 are in docs/invariants.md.
@@ -58,13 +58,19 @@ class _Opening:
 
 
 class Takeover:
+    """Checks each step against the replica's promise. It keeps no state, so a repeated message does no harm."""
+
     def __init__(self, node: Context, membership: Membership, beat: Callable[[], None]) -> None:
         self._node, self._membership, self._send_heartbeat = node, membership, beat
 
     # ---- seal ----
 
     def on_seal(self, seal: Seal, reply: Reply[Sealed]) -> None:
-        """Promise the attempt, and report the end of the log once the promise is durable (R1)."""
+        """Promise the attempt, and report the end of the log once the promise is durable (R1).
+
+        From the promise on, this replica acknowledges nothing to the old primary. So the report is final: every entry
+        that commits with the help of this disk, even later, is in it.
+        """
         group = seal.record
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None or seal.incarnation != log.incarnation:
@@ -110,7 +116,7 @@ class Takeover:
         if self._node.own not in group.members:
             return reply(Refused(NO_REPLICA))
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
-        if log is None:  # only the first epoch of a group may start without a log (R8)
+        if log is None:  # an empty log would lose data in any but the first epoch of a group (R8)
             if group.last_active is not None:
                 return reply(Refused("this node does not have the log of the group"))
             if group.id in self._node.replicas:
@@ -121,7 +127,8 @@ class Takeover:
 
         if attempt == log.promised and log.status in LEADING:  # a duplicate
             return reply(Opened(group.id, *attempt)) if log.opening_has_quorum else None
-        was_opened = group.epoch <= max(log.opened_epoch, log.last[0])  # R7
+        # A restart may have lost entries that the backups have. In the same epoch, others would get their seqs (R7).
+        was_opened = group.epoch <= max(log.opened_epoch, log.last[0])
         if was_opened or not log.may_promise(*attempt):
             return reply(Refused(SUPERSEDED, promised=log.promised))
         if attempt != log.promised:

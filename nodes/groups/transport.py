@@ -31,6 +31,8 @@ reader repeats the request."""
 
 
 class Transport:
+    """Collects the notices of a turn, and keeps the replies that other processes fetch in pieces."""
+
     def __init__(self, node: Context) -> None:
         self._node = node
         self.notices: dict[str, dict[tuple[type, str], ToReplica]] = {}

@@ -55,6 +55,12 @@ VERSIONS_MAX = 100
 
 
 class Follower:
+    """Follows the primary of the promised epoch. Its messages may be lost, repeated or reordered.
+
+    An acknowledgement is a promise that a failover will find the entries here. So it covers only what is on this disk
+    and is known to equal the primary's log, and none is sent to a primary once a later epoch is promised.
+    """
+
     def __init__(self, log: LocalLog, promise: Callable[[int, str], None]) -> None:
         self._log, self._promise = log, promise
         self.catch_up = CatchUp(log, self.on_fetched)
@@ -114,7 +120,7 @@ class Follower:
             self.acknowledge()  # otherwise `ReplicatedLog.on_durable` acknowledges
 
     def on_read_index(self, message: ReadIndex) -> bool:
-        """Confirm that no higher epoch is promised (R5). Return whether the end of the turn has work to do."""
+        """Confirm that no higher epoch is promised. Return whether the end of the turn has work to do."""
         before, became_readable = (self._log.promised, self._log.status), False
         if self._follow(message):
             self._round = max(self._round, message.round)
@@ -133,7 +139,7 @@ class Follower:
             if not log.may_promise(*attempt):
                 log.environment.send(primary, Superseded(log.group.id, log.promised))
                 return False
-            self._promise(*attempt)
+            self._promise(*attempt)  # the seal may not have reached this replica; promising is always safe
         if log.status in LEADING:
             return False
         log.status = Status.FOLLOWING
@@ -169,6 +175,7 @@ class Follower:
                 if not log.check_ready(entry):
                     return entry.previous
                 if index < len(tail.entries):
+                    # The primary's log has every committed entry, so what differs from it was never committed.
                     log.truncate(index)
                     self.discarded.schedule_report()
                 log.append_received(entry, body)
@@ -182,8 +189,9 @@ class Follower:
         """
         log = self._log
         if log.status is not Status.FOLLOWING or log.durable_promise != log.promised:
-            return False  # the promise has to be durable first (R1)
+            return False  # after a crash this replica could follow an older primary again (R1)
         now_ns, match, was_readable = log.clock(), min(self._matched, log.durable_seq), self.fresh_ns > 0
+        # The primary's commit counts only as far as the logs match. Beyond that this log may have other entries.
         if (commit_seq := min(self._primary_commit, match)) > log.commit_seq:
             log.mark_committed(commit_seq)
         self._first_ack_ns = self._first_ack_ns or now_ns

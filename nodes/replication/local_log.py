@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Group
 
 Position: TypeAlias = tuple[int, int]
-"""(epoch, last seq) of an entry. Two logs that share a position are equal up to it (R2)."""
+"""(epoch, last seq) of an entry. Two logs that share a position are equal up to it: an epoch has one primary, which
+writes each seq once, and a replica appends an entry only after its predecessor (R2)."""
 
 UNKNOWN_SEQ = 2**62
 JOINED_BYTES_MAX = 256 << 10
@@ -126,6 +127,11 @@ class Tail:
 
 
 class LocalLog:
+    """The entries and the promise. Changes are in memory at once, and on disk only after the turn's write.
+
+    So whatever leaves this node must rest on `durable_seq` and `durable_promise`, not on `last` and `promised`.
+    """
+
     def __init__(
         self,
         group: Group,
@@ -176,7 +182,8 @@ class LocalLog:
         self.whole_seq = 0
         """Seq up to which the log must be applied to fill the holes of a snapshot."""
         self.needs_snapshot = False
-        """Whether this member cannot catch up from any log. It has to become a learner first (R8)."""
+        """Whether this member cannot catch up from any log. It has to become a learner first, because a member
+        never discards entries that it may have acknowledged (R8)."""
         self.blocked_ns = 0
         """Time since which the state machine has not been ready for the next entry, or 0."""
         self.watched_until_ns = 0
@@ -208,7 +215,7 @@ class LocalLog:
         return self.applied_seq >= self.whole_seq
 
     def may_promise(self, epoch: int, nonce: str) -> bool:
-        """Return whether an attempt is the promised one or has a higher epoch (R1)."""
+        """Return whether an attempt is the promised one or has a higher epoch. Promises only grow (R1)."""
         return (epoch, nonce) == self.promised or epoch > self.promised[0]
 
     # ---- startup ----

@@ -16,8 +16,9 @@ After the replies have left, `apply_committed` updates the store. R1–R13 are i
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from msgspec import Struct
 
@@ -34,8 +35,6 @@ from nodes.replication.follower import Follower
 from nodes.replication.local_log import LEADING, LocalLog, Status
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from bus_kv.core.disk import Mark
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.messages.base import Reply
@@ -50,7 +49,20 @@ KEEPALIVE_MISSES_MAX = 3
 """A replica that has missed this many keepalives of an idle group counts as silent."""
 
 
+T = TypeVar("T")
+Respond: TypeAlias = Callable[[T | BusKVError], None]
+"""Gets the reply that was queued with it, or the reason why that reply cannot be given."""
+
+
 class ReplicatedLog(LocalLog):
+    """One replica's log of one group, in either role. It knows nothing of keys: the store interprets the records.
+
+    The owner calls `take_rows` and `take_messages` at the end of every turn that used the log, and `on_durable` once
+    for each write of rows, in order. In return the log calls each queued `respond` exactly once: with the reply when
+    its condition holds, or with an error at the deadline or when the role ends. The store gets each committed entry
+    once, in order, and never another.
+    """
+
     def __init__(
         self,
         group: Group,
@@ -79,7 +91,7 @@ class ReplicatedLog(LocalLog):
     # ---- a takeover: promise, open, activate ----
 
     def promise(self, epoch: int, nonce: str) -> None:
-        """Refuse all earlier attempts from now on. The caller must not reply until this is durable (R1)."""
+        """Refuse all earlier attempts from now on. The caller replies only when this is durable (R1)."""
         assert self.may_promise(epoch, nonce), "R1: promises only grow"
         if (epoch, nonce) != self.promised:
             self.promised = (epoch, nonce)
@@ -107,6 +119,9 @@ class ReplicatedLog(LocalLog):
         self, group: Group, time_ms: int, on_opened: Callable[[], None] | None = None, is_time_agreed: bool = False
     ) -> None:
         """Become the primary and append the opening entry. Call `on_opened` when it is durable on W members.
+
+        The opening entry makes this log the newest of all, because logs compare by the epoch of their last entry. So
+        once W members have it and the epoch is ACTIVE, every later failover chooses a log with all entries before it.
 
         Log time continues from `time_ms`. It may go back only if a majority of clocks agrees on that time (R5).
         """
@@ -139,7 +154,7 @@ class ReplicatedLog(LocalLog):
         self.group = self.progress.group = group
         self.progress.copies, self.progress.begun = group.quorum, group.begun
         self.status, self.is_active = Status.ACTIVE, True
-        self._row_changed = True  # persist the ACTIVE record (R10)
+        self._row_changed = True  # the ACTIVE record on disk exposes a map store that forgets it (R10)
         self._on_opened = None
         self._commit_and_reply()
         self.apply_committed()
@@ -173,8 +188,11 @@ class ReplicatedLog(LocalLog):
         self.tail.bytes += size
         return first
 
-    def reply_when_durable(self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any) -> None:
-        """Call `respond(reply)` once everything appended so far is as durable as `level` requires (R3, R4)."""
+    def reply_when_durable(self, level: str, deadline_ns: int, respond: Respond[T], reply: T) -> None:
+        """Call `respond(reply)` once everything appended so far is as durable as `level` requires.
+
+        ONE waits for this disk, QUORUM for the commit (R3), and ALL for the disk of every member (R4).
+        """
         assert level != "all" or len(self.group.members) >= self.members_for_all, "R4: ALL requires a complete group"
         queues = {"one": self._await_disk, "quorum": self._await_commit, "all": self._await_all}
         queues[level].add(Waiting(self.last[1], 0, deadline_ns, respond, reply, is_read=False))
@@ -245,7 +263,7 @@ class ReplicatedLog(LocalLog):
         progress = self.progress
         if progress is None or (ack.epoch, ack.nonce) != self.promised:
             return False
-        if progress.incarnations.get(ack.node) != ack.incarnation:  # R8
+        if progress.incarnations.get(ack.node) != ack.incarnation:  # a new disk is not the member that it replaces (R8)
             return False
         now_ns = self.clock()
         progress.on_acknowledgement(ack, now_ns)
@@ -268,6 +286,8 @@ class ReplicatedLog(LocalLog):
         # The majority must include the primary (R3). Then this disk alone has every acknowledged write, and the state
         # is never ahead of the local log.
         seq = min(progress.quorum(progress.match), self.durable_seq)
+        # An entry of an earlier epoch is not safe just because a majority has it: a log that ends in a later epoch
+        # would still win the next failover. So it commits only with the opening entry (figure 8 of the Raft paper).
         if seq >= progress.opening:
             if seq > self.commit_seq:
                 self.mark_committed(seq)
@@ -308,15 +328,16 @@ class ReplicatedLog(LocalLog):
         self,
         level: str,
         deadline_ns: int,
-        respond: Callable[[Any], None],
-        reply: Any,
+        respond: Respond[T],
+        reply: T,
         seq: int,
         is_read: bool = True,
         round: int = 0,
     ) -> None:
         """Call `respond(reply)` once `seq` is committed and a read-index round has completed (R5).
 
-        In a round the members confirm that they have promised no later epoch. It must begin after the request has
+        In a round W members confirm that they have promised no later epoch. A successor needs the seal of one of them,
+        so none had acknowledged a write when the round began. That is why the round must begin after the request has
         arrived: pass the result of `request_round`, or 0 for a new round.
         """
         if level == "one":
@@ -374,7 +395,7 @@ class ReplicatedLog(LocalLog):
     # ---- discarded entries ----
 
     def inherit_from(self, old: ReplicatedLog, base_seq: int) -> None:
-        """Replace a log that is being discarded, and keep its promise (R1)."""
+        """Replace a log that is being discarded, and keep its promise, which may never be taken back (R1)."""
         assert old.is_learner or old.status is Status.PROMISED, "R8: a member keeps its log"
         assert self.promised == (0, ""), "only a new log inherits"
         old.catch_up.stop()

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from bus_kv.core.machine import Halt, Publish
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.messages.events import decode_suspicion
+from bus_kv.protocol.codec import encode_json, unshaped
+from bus_kv.protocol.events import SuspectEvent, decode_suspicion
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.messages.inbox import Hello, Present
 from bus_kv.protocol.shard_map import settings_of
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Received
     from bus_kv.protocol.messages.base import Refused
-    from bus_kv.protocol.messages.events import Suspicion
     from bus_kv.protocol.shard_map import ShardMap
     from nodes.context import Context
     from nodes.replica import Replica
@@ -229,7 +228,7 @@ class Suspicions(TimedComponent):
 
     def __init__(self, node: Context) -> None:
         super().__init__(node)
-        self._reports: dict[str, tuple[int, Suspicion]] = {}
+        self._reports: dict[str, tuple[int, SuspectEvent]] = {}
         """Suspected node -> time and content of the latest report."""
 
     def start(self) -> None:
@@ -282,10 +281,10 @@ class Suspicions(TimedComponent):
         for id, (at_ns, report) in sorted(self._reports.items()):
             age_ms = (self._node.now_ns - at_ns) // MILLISECOND_NS
             if id in self._node.map.nodes and age_ms < SUSPICION_SHOWN_MS:
-                shown.append(Suspect(id, age_ms, report["by"], report["reason"]))
+                shown.append(Suspect(id, age_ms, report.by, report.reason))
         return shown
 
 
 def suspicion_of(node: Context, suspect: str, group: str, reason: str) -> Publish:
-    report = {"node": suspect, "group": group, "by": node.config.id, "reason": reason}
-    return Publish(node.config.subjects.suspect_event(suspect), encode_json(report))
+    report = SuspectEvent(node=suspect, group=group, by=node.config.id, reason=reason)
+    return Publish(node.config.subjects.suspect_event(suspect), encode_json(unshaped(report)))

@@ -16,10 +16,11 @@ from bus_kv.protocol import transactions as t
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.events import OperationEvent
+from bus_kv.protocol.events import OperationEvent, SuspectEvent
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
-from bus_kv.protocol.messages import events, heartbeat, inbox
+from bus_kv.protocol.messages import heartbeat, inbox
 from bus_kv.protocol.messages.base import NodeRequest, checked_group, replies_to
+from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.replication import NOTICES, AppendEntries
 from bus_kv.protocol.public_map import PublicMap
@@ -40,7 +41,6 @@ from bus_kv.protocol.shard_map import (
     ShardMap,
     ShardState,
     Staging,
-    apply_delta,
     delta,
     from_document,
     from_public,
@@ -254,7 +254,7 @@ def _maps(format: int) -> dict[str, Sample]:
             json.dumps(to_document(map)).encode(), lambda text: from_document(json.loads(text)), map, json.loads
         ),
         "map: delta": Sample(
-            encode_json(delta(empty, map)), lambda body: apply_delta(empty, events.decode_change(body)), map, json.loads
+            encode_json(delta(empty, map)), lambda body: apply_delta(empty, decode_delta(body)), map, json.loads
         ),
         "map: public": Sample(
             encode_cbor(unshaped(map.public())),
@@ -305,6 +305,7 @@ CHANNELS: dict[str, dict[str, Any]] = {
 }
 _ON_THE_WIRE = {
     Group: dict[str, Any],  # the map lists its fields
+    Shard: dict[str, Any],
     RangesChange: list[Any],  # a sample has its bytes
     Ranges: list[bytes],
     HandOver: tuple[int, str, str, list[bytes], int],
@@ -312,10 +313,10 @@ _ON_THE_WIRE = {
 """How the golden files describe the values that have a class of their own inside a message."""
 _OTHERS = {
     "map": ShardMap,
-    "delta": events._Change,
+    "delta": MapDelta,
     "heartbeat": Heartbeat,
     "coordinator": CoordinatorBeat,
-    "suspicion": events.Suspicion,
+    "suspicion": SuspectEvent,
     "operation": OperationEvent,
     "step": t.Step,
 }
@@ -343,7 +344,7 @@ def _on_the_wire(path: str, role: str, info: shape.Type) -> shape.Type:
 
 
 def _flatten(path: str, role: str, info: shape.Type) -> Iterator[tuple[str, str]]:
-    info = _on_the_wire(path, role, info) if path.startswith(tuple(CHANNELS)) else info
+    info = _on_the_wire(path, role, info) if path.startswith((*CHANNELS, "delta.groups", "delta.shards")) else info
     kind = "TypedDict" if isinstance(info, shape.StructType) else type(info).__name__  # both are maps on the wire
     yield path, f"{role} {kind.removesuffix('Type')}"
     if isinstance(info, shape.StructType) and info.tag_field:

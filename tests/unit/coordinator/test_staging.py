@@ -11,10 +11,10 @@ from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import ABOVE_EPOCH_MAX
 from bus_kv.protocol.codec import encode_json, unshaped
-from bus_kv.protocol.messages.events import decode_change
+from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.messages.shards import KeyCount
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
-from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, apply_delta, delta, from_document, to_document
+from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, delta, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
 from coordinator.coordinator import next_map
@@ -140,7 +140,7 @@ def test_several_keyspaces_get_their_names_in_one_change(cluster: Cluster) -> No
     assert sorted(cluster.map.shards) == ["k-1", "s2", "s3"]
     follower = maps[0]
     for map in maps:
-        change = decode_change(encode_json(delta(follower, map)))
+        change = decode_delta(encode_json(delta(follower, map)))
         follower = apply_delta(follower, change) or follower
         assert follower.keyspaces == from_document(to_document(map)).keyspaces == map.keyspaces
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.format import FORMATS
-from bus_kv.protocol.messages.events import decode_change
+from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import (
@@ -19,7 +19,6 @@ from bus_kv.protocol.shard_map import (
     NodeState,
     ShardMap,
     ShardState,
-    apply_delta,
     delta,
     from_document,
     from_public,
@@ -115,7 +114,7 @@ def test_a_stretch_routes_to_the_same_group_as_its_shards(map: ShardMap, other: 
 @for_all(maps(), maps(), st.integers(1, 5))
 def test_a_delta_leads_from_one_map_to_the_next(old: ShardMap, new: ShardMap, by: int) -> None:
     new = replace(new, map_version=old.map_version + by)
-    change = decode_change(encode_json(delta(old, new)))
+    change = decode_delta(encode_json(delta(old, new)))
     followed = apply_delta(old, change)
     assert followed is not None
     assert replace(followed, writer="") == replace(new, writer="")
@@ -126,7 +125,7 @@ def test_a_delta_leads_from_one_map_to_the_next(old: ShardMap, new: ShardMap, by
 @for_all(maps(), maps(), st.lists(KEYS, min_size=1))
 def test_a_client_follows_a_delta(old: ShardMap, new: ShardMap, keys: list[bytes]) -> None:
     new = replace(new, map_version=old.map_version + 1)
-    change = decode_change(encode_json(delta(old, new)))
+    change = decode_delta(encode_json(delta(old, new)))
     followed, read = apply_delta(from_public(old.public()), change), from_public(new.public())
     assert followed is not None
     assert (followed.map_version, followed.keyspaces) == (read.map_version, read.keyspaces)
@@ -142,7 +141,7 @@ def test_a_client_follows_a_delta(old: ShardMap, new: ShardMap, keys: list[bytes
 def test_a_delta_of_another_history_is_not_applied() -> None:
     """After the store loses a map, a different map can have the same version."""
     first, second = (a_map(version=7, writer=writer) for writer in ("a", "b"))
-    change = decode_change(encode_json(delta(second, second.changed(writer="c"))))
+    change = decode_delta(encode_json(delta(second, second.changed(writer="c"))))
     assert apply_delta(first, change) is None
     followed = apply_delta(second, change)
     assert followed is not None
