@@ -13,6 +13,8 @@ from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
 from bus_kv.routing.pending import Retried
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from bus_kv.protocol.replies import OperationOutcome
     from bus_kv.routing.atomic import Collector
 
@@ -30,7 +32,7 @@ class NoCoordinator(ShardUnavailable):
 @dataclass
 class Call(Retried):
     verb: str
-    fields: dict[str, Any]
+    fields: Mapping[str, object]
     handle: Any
     began_ns: int
     trace: str = ""
@@ -143,7 +145,7 @@ def _timeouts_ns(verb: Verb, knobs: Knobs) -> tuple[int, int]:
     return knobs.client_attempt_ms * MILLISECOND_NS, timeout_ns
 
 
-def _transaction_time_ns(fields: dict[str, Any], body_bytes: int) -> int:
+def _transaction_time_ns(fields: Mapping[str, object], body_bytes: int) -> int:
     """Return what a transaction's message adds to the timeouts."""
     match fields.get("piece"):
         case [number, count] if number == count:  # its reply waits for the entire transaction

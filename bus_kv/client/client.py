@@ -31,10 +31,19 @@ from bus_kv.client.arguments import (
     check_whole,
 )
 from bus_kv.client.keyspace_session import KeyspaceSession
-from bus_kv.client.queries import BusStatusClient, count_pages, pages, range_fields
+from bus_kv.client.queries import (
+    HISTORY,
+    OPERATION,
+    SCAN,
+    BusStatusClient,
+    arrow_table,
+    count_pages,
+    pages,
+    range_fields,
+    sql_pages,
+)
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
-from bus_kv.client.sql import arrow_table, result_pages
 from bus_kv.client.telemetry import ClientMetrics, call_tracer
 from bus_kv.client.transactions import KeyLocks, Transaction, read_snapshot, run_in_transaction
 from bus_kv.client.watch import Watch
@@ -50,8 +59,10 @@ from bus_kv.errors import (
 from bus_kv.knobs import SCAN_LIMIT_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Sizes
-from bus_kv.protocol.codec import decode_body, encode_cbor
+from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
 from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.protocol.replies import OperationResult
+from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.router import shard_of
@@ -215,8 +226,8 @@ class Client(Administration):
         elif ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
         if request_id is not None:
-            fields = {"key": key, "value": value, "keyspace": keyspace, "consistency": consistency, "ttl_ms": ttl_ms}
-            return await self._write_with_id(request_id, b.KIND_NAMES[kind], fields, condition)
+            body = Body(key=key, value=value, keyspace=keyspace, consistency=consistency, ttl_ms=ttl_ms)
+            return await self._write_with_id(request_id, kind, body, condition)
         future: asyncio.Future[Receipt] = self._new_future()
         trace = ""
         if self._tracer is not None:
@@ -335,19 +346,18 @@ class Client(Administration):
         assert isinstance(count, Count)
         return count
 
-    async def _write_with_id(self, request_id: str, verb: str, fields: dict[str, Any], condition: Condition) -> Receipt:
+    async def _write_with_id(self, request_id: str, kind: int, body: Body, condition: Condition) -> Receipt:
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
         check_kind("request_id", request_id, str)
         parse_request_id(request_id)
-        given = {name: field for name, field in fields.items() if field is not None}
-        given |= {"ttl_ms": fields["ttl_ms"]} if verb == "touch" else {}  # null removes the TTL
-        if verb == "incr":
-            given["by"] = given.pop("value").decode()
-        given |= {} if condition is LEFT_OUT else {"if_version": condition}
-        reply = await self.call(verb, given | {"request_id": request_id})
-        version = reply["version"] and tuple(reply["version"])
+        by = (body.pop("value") or b"").decode() if kind == INCR else None
+        fields = given(**body) | given(by=by)
+        fields |= Body(ttl_ms=body["ttl_ms"]) if kind == TOUCH else {}  # null removes the TTL
+        fields |= {} if condition is LEFT_OUT else Body(if_version=condition)
+        reply = await OPERATION[b.KIND_NAMES[kind]].send(self.call, fields | given(request_id=request_id))
+        version = b.as_version(reply["version"]) if reply["version"] else None
         receipt = (reply["shard"], version, reply["found"], reply["consistency"], self._status)
-        return Count(*receipt, text=reply["value"].decode()) if "value" in reply else Receipt(*receipt)
+        return Count(*receipt, text=value.decode()) if (value := reply.get("value")) else Receipt(*receipt)
 
     # ---- bulk operations ----
 
@@ -468,12 +478,11 @@ class Client(Administration):
         "hash", entries come in hash order and every scan reads the entire keyspace.
         """
         fields = range_fields(start, end, prefix, keyspace, consistency)
-        for name, flag in (("reverse", reverse), ("keys_only", keys_only)):
-            check_kind(name, flag, bool)
-            fields[name] = flag
+        check_kind("reverse", reverse, bool)
+        check_kind("keys_only", keys_only, bool)
         check_limit(limit)
         check_whole("page_size", page_size, 1, SCAN_LIMIT_MAX)
-        replies = pages(self.call, "scan", fields, "items", limit, page_size)
+        replies = pages(self.call, SCAN, fields | given(reverse=reverse, keys_only=keys_only), limit, page_size)
         return (Entry.from_wire(item) async for page in replies for item in page["items"])
 
     async def count(
@@ -493,8 +502,7 @@ class Client(Administration):
         """Iterate over the retained writes of a key, newest first, up to `limit` (default: all)."""
         check_scope(keyspace, None)
         check_limit(limit)
-        fields = {"key": as_key(key), "keyspace": keyspace}
-        replies = pages(self.call, "history", fields, "versions", limit)
+        replies = pages(self.call, HISTORY, given(key=as_key(key), keyspace=keyspace), limit)
         return (PastVersion.from_wire(past) async for page in replies for past in page["versions"])
 
     def watch(
@@ -523,10 +531,10 @@ class Client(Administration):
         if key is not None:
             if prefix is not None:
                 raise MalformedRequest("a watch has either a prefix or a key")
-            fields["key"] = as_key(key)
+            fields |= given(key=as_key(key))
         for name, flag in (("values", values), ("keys_only", keys_only), ("details", details)):
             check_kind(name, flag, bool)
-            fields[name] = flag
+        fields |= given(values=values, keys_only=keys_only, details=details)
         if since is not None:
             check_kind("since", since, str)
         if timeout_s is not None and not timeout_s >= 0:
@@ -538,18 +546,18 @@ class Client(Administration):
 
         docs/reference/sql.md lists views and limits. Raises SqlRefused or SqlFailed.
         """
-        replies = await result_pages(self._call_live_node, query, keyspace)
+        replies = await sql_pages(self._call_live_node, query, keyspace)
         return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
 
     async def sql_arrow(self, query: str, *, keyspace: str | None = None) -> Any:
         """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
-        return arrow_table(await result_pages(self._call_live_node, query, keyspace, format="arrow"))
+        return arrow_table(await sql_pages(self._call_live_node, query, keyspace, format="arrow"))
 
     # ---- batches and transactions ----
 
     async def delete_prefix(self, prefix: Text, *, keyspace: str = "default") -> int:
         """Delete all keys with a prefix, not atomically. Return the number of deleted keys."""
-        operation = {"op": "delete_prefix", "prefix": as_bytes(prefix, "a prefix")}
+        operation = given(op="delete_prefix", prefix=as_bytes(prefix, "a prefix"))
         deleted, more = 0, True
         while more:
             try:
@@ -558,7 +566,8 @@ class Client(Administration):
                     raise from_body(result)
             except OutcomeUnknown as error:
                 raise _in_bulk(error) from None
-            deleted, more = deleted + result["deleted"], result["more"]
+            page = shaped(result, OperationResult)
+            deleted, more = deleted + page["deleted"], page["more"]
         return deleted
 
     async def batch(
@@ -577,11 +586,9 @@ class Client(Administration):
         """
         check_scope(keyspace, consistency)
         check_kind("atomic", atomic, bool)
-        fields: dict[str, Any] = {"ops": list(operations), "atomic": atomic, "keyspace": keyspace}
-        if consistency is not None:
-            fields["consistency"] = consistency
-        if request_id is not None:
-            fields["request_id"] = request_id
+        fields = given(
+            ops=[*operations], atomic=atomic, keyspace=keyspace, consistency=consistency, request_id=request_id
+        )
         # Apply the same validation as a node.
         parse_request("batch", decode_body(encode_cbor(fields))[1], self.sizes)
         results: list[dict[str, Any]] = (await self.call("batch", fields))["results"]
@@ -611,7 +618,7 @@ class Client(Administration):
         names = [*map(as_key, as_many(keys))]
         return await read_snapshot(self, names, keyspace, timeout_s) if names else []
 
-    def leave_transaction(self, keyspace: str, operations: list[dict[str, Any]], request_id: str) -> None:
+    def leave_transaction(self, keyspace: str, operations: list[Body], request_id: str) -> None:
         """Record that a transaction that was sent in pieces has an unknown outcome (C11). For internal use."""
         self._session.leave_transaction(keyspace, operations, request_id)
 
@@ -700,7 +707,7 @@ class Client(Administration):
             self._driver.wake()
         return map
 
-    async def _call_live_node(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+    async def _call_live_node(self, verb: str, fields: dict[str, object]) -> object:
         """Like `call`, but read the map first, so that the session can avoid the nodes that are down."""
         with suppress(Forbidden):
             await self._known_map()

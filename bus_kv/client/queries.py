@@ -1,59 +1,124 @@
-"""Queries that take several requests: paged reads, and polling the state of a receipt."""
+"""Verbs with typed replies, and the queries that take several requests: pages, SQL, and the state of a receipt."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
-from bus_kv.client.arguments import as_bytes, check_scope
-from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown
+from bus_kv.client.arguments import as_bytes, check_kind, check_scope
+from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, OutcomeUnknown, SqlFailed
+from bus_kv.protocol import replies
+from bus_kv.protocol.requests import given
+from bus_kv.protocol.verbs import OPERATIONS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator
 
     from bus_kv.client.arguments import Text
     from bus_kv.client.results import Receipt
 
-    Call = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
-    Pause = Callable[[float], Awaitable[object]]
+SendVerb: TypeAlias = Callable[..., Awaitable[Any]]
+"""`Client.call`, or a function like it."""
+Answer = TypeVar("Answer")
+Paged = TypeVar("Paged", replies.ScanReply, replies.HistoryReply)
+
+SQL_RUNS_MAX = 3
+"""How often a query runs if its result is lost before the last page, for example with its node."""
+
+
+@dataclass
+class TypedVerb(Generic[Answer]):
+    """A verb, and the type of the reply that the node has built."""
+
+    name: str
+
+    def send(self, call: SendVerb, fields: dict[str, object], **node: str) -> Awaitable[Answer]:
+        return call(self.name, fields, **node)
+
+
+OPERATION = {verb: TypedVerb[replies.OperationResult](verb) for verb in OPERATIONS}
+BATCH = TypedVerb[replies.BatchResults]("batch")
+TXN = TypedVerb[replies.BatchResults]("txn")
+PIECE = TypedVerb[replies.BatchResults | replies.PieceReceived]("txn")
+SCAN = TypedVerb[replies.ScanReply]("scan")
+COUNT = TypedVerb[replies.CountReply]("scan")
+EXPORT = TypedVerb[replies.ExportReply]("scan")
+HISTORY = TypedVerb[replies.HistoryReply]("history")
+RECEIPT = TypedVerb[replies.ReceiptReply]("receipt")
+IMPORT = TypedVerb[replies.ImportReply]("import")
+SQL = TypedVerb[replies.SqlReply]("sql")
 
 
 async def pages(
-    call: Call, verb: str, fields: dict[str, Any], items: str, limit: int | None, page_size: int = 1000
-) -> AsyncIterator[dict[str, Any]]:
-    """Yield pages until the cursor is None or their `items` fields hold `limit` entries. Pages may be short."""
+    call: SendVerb, verb: TypedVerb[Paged], fields: dict[str, object], limit: int | None, page_size: int = 1000
+) -> AsyncIterator[Paged]:
+    """Yield pages until the cursor is None or they hold `limit` entries. Pages may be short."""
     left = limit
     while left is None or left > 0:
-        count = page_size if left is None else min(left, page_size)
-        page = await call(verb, {**fields, "limit": count})
+        page = await verb.send(call, fields | given(limit=page_size if left is None else min(left, page_size)))
         yield page
         if page["cursor"] is None:
             return
-        left = None if left is None else left - len(page[items])
-        fields = {**fields, "cursor": page["cursor"]}
+        left = None if left is None else left - len(page["items"] if "items" in page else page["versions"])
+        fields = fields | given(cursor=page["cursor"])
 
 
-async def count_pages(call: Call, fields: dict[str, Any]) -> int:
+async def count_pages(call: SendVerb, fields: dict[str, object]) -> int:
     """Run a count-only scan and return the total."""
     total = 0
     while True:
-        page = await call("scan", {**fields, "count_only": True})
-        total += int(page["count"])
+        page = await COUNT.send(call, fields | given(count_only=True))
+        total += page["count"]
         if page["cursor"] is None:
             return total
-        fields = {**fields, "cursor": page["cursor"]}
+        fields = fields | given(cursor=page["cursor"])
 
 
 def range_fields(
     start: Text | None, end: Text | None, prefix: Text | None, keyspace: str, consistency: str | None
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Validate a scan's bounds and return its request fields."""
     check_scope(keyspace, consistency)
     bounds = {"start": start, "end": end, "prefix": prefix}
-    fields: dict[str, Any] = {n: as_bytes(b, n) for n, b in bounds.items() if b is not None}
-    fields["keyspace"] = keyspace
-    return fields if consistency is None else fields | {"consistency": consistency}
+    return {n: as_bytes(b, n) for n, b in bounds.items() if b is not None} | given(
+        keyspace=keyspace, consistency=consistency
+    )
 
+
+async def sql_pages(
+    call: SendVerb, query: str, keyspace: str | None, format: str | None = None
+) -> list[replies.SqlReply]:
+    """Run a query and return all replies. They always come from one run."""
+    check_kind("query", query, str)
+    if not query:
+        raise MalformedRequest("the query is empty")
+    if keyspace is not None:
+        check_scope(keyspace, None)
+    runs = 0
+    while True:
+        pages, runs = [await SQL.send(call, given(query=query, keyspace=keyspace, format=format))], runs + 1
+        try:
+            while cursor := pages[-1].get("cursor"):
+                pages.append(await SQL.send(call, given(cursor=cursor, keyspace=keyspace)))
+        except SqlFailed:
+            if runs == SQL_RUNS_MAX:
+                raise
+        else:
+            return pages
+
+
+def arrow_table(pages: list[replies.SqlReply]) -> Any:
+    try:
+        import pyarrow as pa  # imported late, because the client works without it
+    except ModuleNotFoundError:
+        raise ModuleNotFoundError("sql_arrow needs pyarrow: pip install pyarrow") from None
+
+    return pa.ipc.open_stream(b"".join([page["arrow"] for page in pages])).read_all()
+
+
+# ---- receipts ----
 
 _PAUSE_S = 0.01
 _PAUSE_S_MAX = 0.5
@@ -62,13 +127,13 @@ _PAUSE_S_MAX = 0.5
 class BusStatusClient:
     """Queries the state of one client's receipts."""
 
-    def __init__(self, call: Call, timeout_s: float, pause: Pause = asyncio.sleep) -> None:
+    def __init__(
+        self, call: SendVerb, timeout_s: float, pause: Callable[[float], Awaitable[object]] = asyncio.sleep
+    ) -> None:
         self._call, self._timeout_s, self._pause = call, timeout_s, pause
 
     async def state(self, receipt: Receipt) -> str:
-        assert receipt.version is not None
-        fields = {"shard": receipt.shard, "version": [*receipt.version]}
-        return str((await self._call("receipt", fields))["state"])
+        return (await RECEIPT.send(self._call, given(shard=receipt.shard, version=receipt.version)))["state"]
 
     async def wait_for(self, receipt: Receipt, level: str) -> None:
         """Poll with exponential backoff until the write reaches `level`. For errors, see `Receipt.all`."""

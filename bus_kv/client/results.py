@@ -6,12 +6,13 @@ from collections import namedtuple
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from bus_kv.errors import from_body
+from bus_kv.errors import ErrorBody, from_body
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.replies import HistoryItem, OperationResult, ScanItem
 
 
 class StatusClient(Protocol):
@@ -117,18 +118,13 @@ class Entry:
         return self.version is not None
 
     @classmethod
-    def from_wire(cls, fields: dict[str, Any]) -> Entry:
+    def from_wire(cls, fields: OperationResult | ScanItem | ErrorBody) -> Entry:
         """Convert a wire result, or raise its error."""
         if "code" in fields:
             raise from_body(fields)
-        version, read = fields.get("version"), fields.get("read")
-        return cls(
-            fields["key"],
-            fields.get("value"),
-            version and (version[0], version[1]),
-            fields.get("expires_at"),
-            read and ReadState(read["epoch"], read["seq"], read["age_ms"]),
-        )
+        version = (known[0], known[1]) if (known := fields.get("version")) else None
+        read = ReadState(**fields["read"]) if "read" in fields else None
+        return cls(fields["key"], fields.get("value"), version, fields.get("expires_at"), read)
 
     @property
     def text(self) -> str | None:
@@ -152,10 +148,9 @@ class PastVersion:
     request_id: str | None
 
     @classmethod
-    def from_wire(cls, fields: dict[str, Any]) -> PastVersion:
+    def from_wire(cls, fields: HistoryItem) -> PastVersion:
         epoch, seq = fields["version"]
-        value, request_id = fields.get("value"), fields.get("request_id")
-        return cls((epoch, seq), fields["op"], value, fields["time"], request_id)
+        return cls((epoch, seq), fields["op"], fields["value"], fields["time"], fields["request_id"])
 
 
 @dataclass(eq=False, slots=True)

@@ -22,7 +22,7 @@ from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.requests import CheckedTxn, DataRequest
+from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
@@ -503,9 +503,9 @@ class Session(Router):
             call.collector.is_cancelled = True
         self._note_unknown(call)
 
-    def leave_transaction(self, keyspace: str, ops: list[dict[str, Any]], request_id: str) -> None:
+    def leave_transaction(self, keyspace: str, ops: list[Body], request_id: str) -> None:
         """Record that a transaction that was sent in pieces has an unknown outcome."""
-        if keys := [(op.get("keyspace", keyspace), op["key"]) for op in ops]:
+        if keys := [(op.get("keyspace") or keyspace, op["key"]) for op in ops]:
             id = parse_request_id(request_id)
             self._unfinished.add(unfinished.write_of_transaction(id, keys, self._keyspaces))
 

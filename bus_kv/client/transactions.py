@@ -11,10 +11,11 @@ import contextlib
 import random
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
 from bus_kv.client.arguments import as_bytes, as_condition, as_key, as_many, check_scope, check_whole
+from bus_kv.client.queries import PIECE, TXN
 from bus_kv.client.results import Entry
 from bus_kv.errors import (
     BusKVError,
@@ -27,7 +28,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import TTL_MS_MAX
 from bus_kv.protocol.batch import LEFT_OUT, check_values
-from bus_kv.protocol.requests import CheckedTxn
+from bus_kv.protocol.requests import Body, CheckedTxn, given
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
@@ -48,13 +49,13 @@ class Database(Protocol):
         self, keys: Iterable[Text], *, consistency: str | None = None, keyspace: str = "default"
     ) -> list[Entry]: ...
 
-    async def call(self, verb: str, fields: dict[str, Any], *, node: str = "") -> dict[str, Any]: ...
+    async def call(self, verb: str, fields: dict[str, object], *, node: str = "") -> object: ...
 
     def new_request_id(self) -> str: ...
 
     async def select_replica_nodes(self, count: int) -> list[str]: ...
 
-    def leave_transaction(self, keyspace: str, operations: list[dict[str, Any]], request_id: str) -> None: ...
+    def leave_transaction(self, keyspace: str, operations: list[Body], request_id: str) -> None: ...
 
 
 UNCOMMITTED = (0, 0)
@@ -83,9 +84,9 @@ class Transaction:
     def __init__(self, db: Database, keyspace: str) -> None:
         self._db, self._keyspace = db, keyspace
         self._read: dict[tuple[str, bytes], Entry] = {}
-        self._operations: list[dict[str, Any]] = []
-        self._newest: dict[tuple[str, bytes], dict[str, Any]] = {}
-        """The last operation on each key."""
+        self._operations: list[Body] = []
+        self._newest: dict[tuple[str, bytes], int] = {}
+        """The index of the last operation on each key."""
         self._request_id = ""
         self.is_over = self.may_be_committed = False
 
@@ -114,8 +115,9 @@ class Transaction:
         return [*map(self._entry_at, places)]
 
     def _entry_at(self, place: tuple[str, bytes]) -> Entry:
-        if (own := self._newest.get(place)) is None:
+        if place not in self._newest:
             return self._read[place]
+        own = self._operations[self._newest[place]]
         return Entry(own["key"], own.get("value"), UNCOMMITTED if "value" in own else None)
 
     def put(
@@ -131,7 +133,7 @@ class Transaction:
         encoded = as_bytes(value, "a value")
         if len(encoded) > self._db.sizes.value:
             check_values([encoded], self._db.sizes.value)
-        operation: dict[str, Any] = {"op": "put", "key": as_key(key), "value": encoded}
+        operation: Body = {"op": "put", "key": as_key(key), "value": encoded}
         if ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
             operation["ttl_ms"] = ttl_ms
@@ -141,7 +143,7 @@ class Transaction:
         """Buffer a delete."""
         self._write({"op": "delete", "key": as_key(key)}, if_version, keyspace)
 
-    def _write(self, operation: dict[str, Any], if_version: Condition, keyspace: str | None) -> None:
+    def _write(self, operation: Body, if_version: Condition, keyspace: str | None) -> None:
         self._check_open()
         if keyspace is not None and keyspace != self._keyspace:
             check_scope(keyspace, None)
@@ -150,17 +152,16 @@ class Transaction:
         former = self._newest.get(place)
         if if_version is not LEFT_OUT:
             condition = as_condition(if_version)
-            if former is None or condition != UNCOMMITTED:
+            if condition is not LEFT_OUT and (former is None or condition != UNCOMMITTED):
                 operation["if_version"] = condition
         if former is None or "if_version" in operation:
+            self._newest[place] = len(self._operations)
             self._operations.append(operation)
-            self._newest[place] = operation
             return
         # Replace the earlier operation on this key, but keep its condition.
-        if "if_version" in former:
-            operation["if_version"] = former["if_version"]
-        former.clear()
-        former.update(operation)
+        if "if_version" in self._operations[former]:
+            operation["if_version"] = self._operations[former]["if_version"]
+        self._operations[former] = operation
 
     @property
     def places(self) -> set[tuple[str, bytes]]:
@@ -196,11 +197,11 @@ class Transaction:
         if self._read:
             await self._send([], self._db.new_request_id())
 
-    async def _send(self, operations: list[dict[str, Any]], request_id: str) -> None:
+    async def _send(self, operations: list[Body], request_id: str) -> None:
         """Send the read set and these writes in one message, or in pieces to a single gateway."""
-        db, keyspace, reads = self._db, self._keyspace, []
+        db, keyspace, reads = self._db, self._keyspace, list[Body]()
         for (own, key), entry in self._read.items():
-            read: dict[str, Any] = {"key": key, "version": entry.version}
+            read: Body = {"key": key, "version": entry.version}
             reads.append(read if own == keyspace else {**read, "keyspace": own})
         pieces = _pieces(keyspace, request_id, reads, operations, db.sizes.shared)
         if len(pieces) == 1:
@@ -265,12 +266,11 @@ async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Res
 async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_s: float) -> list[Entry]:
     """Read keys at one point in time: in one request if they fit, otherwise by reading and then validating."""
     backoff, fits = _Backoff(timeout_s), len(keys) <= db.sizes.shared.operations
-    fields = {"ops": [{"op": "get", "key": key} for key in keys], "keyspace": keyspace}
+    fields = given(ops=[Body(op="get", key=key) for key in keys], keyspace=keyspace)
     while True:
         try:
             if fits:
-                reply = await db.call("txn", fields)
-                return [Entry.from_wire(result) for result in reply["results"]]
+                return [*map(Entry.from_wire, (await TXN.send(db.call, fields))["results"])]
             transaction = Transaction(db, keyspace)
             entries = await transaction.get_many(keys)
             await transaction.validate()
@@ -313,7 +313,7 @@ async def _send_pieces(db: Database, pieces: list[CheckedTxn]) -> None:
     for node in await db.select_replica_nodes(_NODES_MAX):
         try:
             for number, piece in enumerate(pieces, 1):
-                reply = await db.call("txn", {**piece, "piece": [number, len(pieces)]}, node=node)
+                reply = await PIECE.send(db.call, piece | given(piece=[number, len(pieces)]), node=node)
             if "committed" in reply:
                 return
             # The node restarted, or the earlier pieces expired.
@@ -328,13 +328,13 @@ async def _send_pieces(db: Database, pieces: list[CheckedTxn]) -> None:
 
 
 def _pieces(
-    keyspace: str, request_id: str, reads: list[dict[str, Any]], operations: list[dict[str, Any]], sizes: Sizes
+    keyspace: str, request_id: str, reads: list[Body], operations: list[Body], sizes: Sizes
 ) -> list[CheckedTxn]:
     pieces: list[CheckedTxn] = []
     room = count = 0
     for name, items in (("reads", reads), ("ops", operations)):
         for item in items:
-            size = len(item["key"]) + len(item.get("value", b"")) + _ITEM_BYTES
+            size = len(item["key"]) + len(item.get("value") or b"") + _ITEM_BYTES
             if room < size or count == sizes.operations:
                 pieces.append(CheckedTxn(reads=[], ops=[], keyspace=keyspace, request_id=request_id))
                 room, count = sizes.message, 0

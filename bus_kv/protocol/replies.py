@@ -7,7 +7,7 @@ such as `"items" in reply` tells mypy which one it is. Times are in milliseconds
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, NotRequired, TypeAlias, TypedDict, final
+from typing import Annotated, Any, NotRequired, TypeAlias, TypedDict, final
 
 from msgspec import Meta
 
@@ -162,6 +162,16 @@ class HistoryReply(TypedDict):
     key: bytes
     versions: list[HistoryItem]
     cursor: str | None
+
+
+@final
+class SqlReply(TypedDict, total=False):
+    """A page of a result. It has `rows` or `arrow`, and a `cursor` unless it is the last."""
+
+    columns: list[str]
+    rows: list[list[Any]]
+    arrow: bytes
+    cursor: str
 
 
 @final

@@ -1,10 +1,10 @@
-"""The parsed requests of clients, and the cursors of scans. verbs.py builds the requests from bodies."""
+"""The requests of clients, parsed and as bodies, and the cursors of scans. verbs.py parses the bodies."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict, Unpack
 
 from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
@@ -14,7 +14,7 @@ from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.watch import ChangesRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 RequestId: TypeAlias = tuple[str, int]
 """(client, number)."""
@@ -178,6 +178,49 @@ ShardRequest: TypeAlias = ScanRequest | HistoryRequest | ReceiptRequest | Import
 Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
 
 
+# ---- the bodies that the Python client sends ----
+
+
+class Body(TypedDict, total=False):
+    """The fields of all requests, operations and reads. The structs in verbs.py say which verb takes which."""
+
+    keyspace: str | None
+    consistency: str | None
+    request_id: str | None
+    op: str
+    key: bytes
+    value: bytes | None
+    by: str | None
+    ttl_ms: int | None
+    if_absent: bool | None
+    if_version: b.Version | None
+    version: b.Version | None
+    shard: str
+    ops: Sequence[Mapping[str, object]]
+    atomic: bool
+    piece: list[int]
+    start: bytes | None
+    end: bytes | None
+    prefix: bytes | None
+    limit: int
+    cursor: str | None
+    reverse: bool
+    keys_only: bool
+    count_only: bool
+    export: tuple[b.Version, b.Version]
+    rows: bytes
+    values: bool
+    details: bool
+    wait_ms: int
+    query: str
+    format: str | None
+
+
+def given(**fields: Unpack[Body]) -> dict[str, object]:
+    """Return a body with the fields that are not None."""
+    return {name: value for name, value in fields.items() if value is not None}
+
+
 class CheckedTxn(dict[str, Any]):
     """The body of a `txn` of puts and deletes whose arguments the Python client has already validated. The client
     skips `parse_request` for it, which would be a large share of its CPU time per transaction. Versions are tuples."""
@@ -185,18 +228,19 @@ class CheckedTxn(dict[str, Any]):
     def request(self) -> DataRequest:
         """Return the same request as `parse_request`, without the request_id."""
         keyspace, reads = self["keyspace"], self["reads"]
+        items: list[Body] = reads + self["ops"]
         kinds, keyspaces, keys, values, conditions, ttls_ms = bytearray(), [], [], [], {}, {}
-        for i, item in enumerate(reads + self["ops"]):
+        for i, item in enumerate(items):
             kinds.append(b.KINDS[item.get("op", "check")])
-            keyspaces.append(item.get("keyspace", keyspace))
+            keyspaces.append(item.get("keyspace") or keyspace)
             keys.append(item["key"])
             values.append(item.get("value"))
             if "version" in item:
                 conditions[i] = item["version"]
             elif "if_version" in item:
                 conditions[i] = item["if_version"]
-            if "ttl_ms" in item:
-                ttls_ms[i] = item["ttl_ms"]
+            if ttl_ms := item.get("ttl_ms"):
+                ttls_ms[i] = ttl_ms
         batch = Batch(bytes(kinds), keys, values, conditions=conditions, ttls_ms=ttls_ms, atomic=True)
         return DataRequest("txn", keyspace, None, None, batch, len(reads)).in_keyspaces(keyspaces)
 

@@ -10,10 +10,12 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from bus_kv.client.queries import SCAN
 from bus_kv.client.results import Entry
 from bus_kv.client.watch import Change
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed
 from bus_kv.protocol.ranges import position_of
+from bus_kv.protocol.requests import Body
 from bus_kv.tools.cli.output import version_text
 from observability.console.state import Console
 from observability.console.text import escaped, shown_value, unescaped
@@ -46,8 +48,8 @@ async def keys(console: Console, parameters: Mapping[str, str]) -> AsyncIterator
         rows: dict[bytes, dict[str, object]] = {}
         cursor, until_s = start, time.monotonic() + SEARCH_S
         while True:
-            fields = {"keyspace": keyspace, "prefix": prefix, "limit": PAGE_KEYS - len(rows)}
-            page = await db.call("scan", fields | {"cursor": cursor})
+            fields = Body(keyspace=keyspace, prefix=prefix, limit=PAGE_KEYS - len(rows), cursor=cursor)
+            page = await SCAN.send(db.call, {**fields})
             for entry in map(Entry.from_wire, page["items"]):
                 rows[position_of(policy, entry.key)] = _row(entry)
             cursor = page["cursor"]

@@ -9,7 +9,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from bus_kv.client.queries import SQL
 from bus_kv.client.results import Rows
+from bus_kv.protocol.requests import given
 from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
 from bus_kv.tools.cli.formats import csv_field
 from bus_kv.tools.cli.output import cell_text
@@ -29,7 +31,7 @@ async def views(_console: Console, _parameters: Mapping[str, str]) -> AsyncItera
 
 async def run(console: Console, body: Query) -> Any:
     """Return the first rows of a query's result."""
-    page = await console.db.call("sql", {"query": body.query})
+    page = await SQL.send(console.db.call, given(query=body.query))
     rows = [[*map(_cell, row)] for row in page["rows"][:ROWS_MAX]]
     has_more = bool(page.get("cursor")) or len(page["rows"]) > ROWS_MAX
     return {"columns": page["columns"], "rows": rows, "has_more": has_more}

@@ -7,13 +7,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 
+from bus_kv.client.queries import EXPORT
+from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.requests import given
 from bus_kv.protocol.watch import BEGINNING
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from bus_kv.client.client import Client
+    from bus_kv.protocol.replies import ExportReply
     from bus_kv.protocol.watch import Cursor
 
 IN_FLIGHT_MAX = 3
@@ -38,13 +42,13 @@ async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
         for start, end, point in cut.segments
         if point and point != BEGINNING
     ]
-    in_flight: dict[asyncio.Future[dict[str, Any]], _Unread] = {}
+    in_flight: dict[asyncio.Future[ExportReply], _Unread] = {}
 
     def send() -> None:
         while unread and len(in_flight) < IN_FLIGHT_MAX:
-            start, end, *versions = wanted = unread.pop()
-            fields = {"keyspace": keyspace, "start": start, "export": versions} | ({"end": end} if end else {})
-            in_flight[asyncio.ensure_future(db.call("scan", fields))] = wanted
+            start, end, after, until = wanted = unread.pop()
+            fields = given(keyspace=keyspace, start=start, export=(after, until), end=end or None)
+            in_flight[asyncio.ensure_future(EXPORT.send(db.call, fields))] = wanted
 
     try:
         send()
@@ -54,7 +58,7 @@ async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
             if page["rest"] is not None:  # another group has taken the positions from there on
                 unread.append(wanted._replace(start=page["rest"]))
             if page["after"] is not None:
-                unread.append(wanted._replace(end=page["rest"] or wanted.end, after=page["after"]))
+                unread.append(wanted._replace(end=page["rest"] or wanted.end, after=as_version(page["after"])))
             send()
             if page["rows"]:
                 yield pa.ipc.open_stream(page["rows"]).read_all()

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_right
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from bus_kv.client.queries import IMPORT
 from bus_kv.errors import BusKVError, ValueTooLarge
 from bus_kv.protocol.imports import ROW_BYTES, encode_chunk, rows_bytes_max
 from bus_kv.protocol.ranges import position_of
+from bus_kv.protocol.requests import given
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -64,8 +67,8 @@ async def _send(db: Client, keyspace: str, rows: Any) -> None:
         end = max(bisect_right(ends, room, key=lambda end: end.as_py()), done + 1)
         # A group takes only the keys of one of its ranges. With many ranges, a full chunk would mostly be wasted.
         chunk = rows[done : min(end, done + 2 * count, done + CHUNK_ROWS_MAX)]
-        fields = {"keyspace": keyspace, "start": chunk["key"][0].as_py(), "rows": encode_chunk(chunk)}
-        count = (await patiently(db.call, "import", fields))["imported"]
+        fields = given(keyspace=keyspace, start=chunk["key"][0].as_py(), rows=encode_chunk(chunk))
+        count = (await IMPORT.send(partial(patiently, db.call), fields))["imported"]
         done += count
 
 

@@ -8,6 +8,8 @@ from enum import StrEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.client.queries import SCAN
+from bus_kv.protocol.requests import given
 from bus_kv.tools.bench.measure import Figures, Result, Timing, pick, run_callers
 
 if TYPE_CHECKING:
@@ -140,10 +142,9 @@ async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Tim
     starts = [i * last // MANY_CALLERS_MAX for i in range(MANY_CALLERS_MAX)]
 
     async def read(start: bytes) -> None:
-        left, fields = count, {"start": start}
+        left, cursor = count, None
         while left:
-            page = await db.call("scan", {**fields, "limit": left})
-            left -= len(page["items"])
-            fields = {"start": start, "cursor": page["cursor"]}
+            page = await SCAN.send(db.call, given(start=start, cursor=cursor, limit=left))
+            left, cursor = left - len(page["items"]), page["cursor"]
 
     return await run_callers(read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count)

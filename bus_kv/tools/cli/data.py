@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.client.queries import pages
+from bus_kv.client.queries import BATCH, OPERATION, SCAN, Paged, TypedVerb, pages
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
 from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.replies import OperationOutcome, OperationResult
+from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.verbs import OPERATIONS, parse_request_id
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, file_failure
@@ -45,14 +47,14 @@ def duration_ms(text: str) -> int:
     return int(match[1]) * _UNIT_MS[match[2]]
 
 
-def _if_version(text: str) -> dict[str, Any]:
+def _if_version(text: str) -> Body:
     """Parse --if-version into request fields, so that "null" differs from an omitted option."""
     if text == "null":
         return {"if_version": None}
     match = re.fullmatch(r"\[?(\d+), ?(\d+)\]?", text)
     if match is None:
         raise typer.BadParameter(f"{text!r} is not a version: use EPOCH,SEQ (like 3,42) or null")
-    return {"if_version": [int(match[1]), int(match[2])]}
+    return {"if_version": (int(match[1]), int(match[2]))}
 
 
 Key = Annotated[str, typer.Argument(help="1 byte to 4 KiB", show_default=False)]
@@ -80,11 +82,11 @@ async def get(call: Call, key: Key, keyspace: Keyspace = "default", consistency:
     - `bus-kv get photo > photo.png`
     - `bus-kv get apple --json`
     """
-    reply = await call.with_client(lambda db: db.call("get", _fields(key, keyspace, consistency)))
+    reply = await call.with_client(lambda db: OPERATION["get"].send(db.call, _fields(key, keyspace, consistency)))
     if call.out.as_json:
         call.out.document(reply)
     elif reply["found"]:
-        sys.stdout.buffer.write(reply["value"] + (b"\n" if sys.stdout.isatty() else b""))
+        sys.stdout.buffer.write((reply["value"] or b"") + (b"\n" if sys.stdout.isatty() else b""))
         sys.stdout.buffer.flush()
     else:
         call.out.note(f"bus-kv: key {show(os.fsencode(key))} is absent")
@@ -115,7 +117,7 @@ async def put(
         raise typer.BadParameter("--if-absent and --if-version cannot be combined")
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     fields = _fields(key, keyspace, consistency) | (if_version or {})
-    fields |= _given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
+    fields |= given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
     reply = await _write(call, "put", fields, request_id)
     _print_receipt(call, "replaced" if reply["found"] else "created", reply)
 
@@ -156,11 +158,10 @@ async def incr(
     - `bus-kv incr stock --by -5`
     - `bus-kv incr calls/alice --ttl 60s`
     """
-    fields = _fields(key, keyspace, consistency) | {"by": str(by)}
-    fields |= _given(ttl_ms=_ttl_ms(ttl, ttl_ms))
+    fields = _fields(key, keyspace, consistency) | given(by=str(by), ttl_ms=_ttl_ms(ttl, ttl_ms))
     reply = await _write(call, "incr", fields, request_id)
     call.out.document(reply)
-    call.out.line(reply["value"].decode())
+    call.out.line((reply["value"] or b"").decode())
 
 
 async def touch(
@@ -178,8 +179,7 @@ async def touch(
     - `bus-kv touch session/42 --ttl 30m`
     - `bus-kv touch session/42`
     """
-    fields = _fields(key, keyspace, consistency) | {"ttl_ms": _ttl_ms(ttl, ttl_ms)}
-    fields |= if_version or {}
+    fields = _fields(key, keyspace, consistency) | {**Body(ttl_ms=_ttl_ms(ttl, ttl_ms))} | (if_version or {})
     reply = await _write(call, "touch", fields, request_id)
     _print_receipt(call, "touched" if reply["found"] else "is absent", reply)
     return OK if reply["found"] else FAILED
@@ -204,10 +204,11 @@ async def scan(
     - `bus-kv scan --prefix user/ --limit 20`
     - `bus-kv scan --start a --end m --reverse --keys-only`
     """
-    fields = _given(keyspace=keyspace, reverse=reverse, keys_only=keys_only, consistency=consistency, cursor=cursor)
-    bounds = _given(start=start, end=end, prefix=prefix)
-    fields |= {name: os.fsencode(text) for name, text in bounds.items()}
-    items, cursor = await call.with_client(lambda db: up_to(limit, db, "scan", fields, "items"))
+    fields = given(keyspace=keyspace, reverse=reverse, keys_only=keys_only, consistency=consistency, cursor=cursor)
+    low, high, common = (None if text is None else os.fsencode(text) for text in (start, end, prefix))
+    fields |= given(start=low, end=high, prefix=common)
+    found = await call.with_client(lambda db: up_to(limit, db, SCAN, fields))
+    items, cursor = [item for page in found for item in page["items"]], found[-1]["cursor"]
     call.out.document({"items": items, "cursor": cursor})
     columns = ["key"] if keys_only else ["key", "value"]
     rows = ([*map(item.get, columns), version_text(item["version"])] for item in items)
@@ -216,16 +217,9 @@ async def scan(
         call.out.note(f"more results: increase --limit, or add --cursor {cursor}")
 
 
-async def up_to(
-    limit: int, db: Client, verb: str, fields: dict[str, Any], items: str
-) -> tuple[list[dict[str, Any]], str | None]:
-    """Fetch up to `limit` items of a paginated verb. Return them with the next cursor, which is None at the end."""
-    found: list[dict[str, Any]] = []
-    cursor: str | None = None
-    async for page in pages(db.call, verb, fields, items, limit, SCAN_LIMIT_MAX):
-        found += page[items]
-        cursor = page["cursor"]
-    return found, cursor
+async def up_to(limit: int, db: Client, verb: TypedVerb[Paged], fields: dict[str, object]) -> list[Paged]:
+    """Fetch the pages with the first `limit` entries."""
+    return [page async for page in pages(db.call, verb, fields, limit, SCAN_LIMIT_MAX)]
 
 
 def _ttl_ms(ttl: int | None, ttl_ms: int | None) -> int | None:
@@ -234,18 +228,13 @@ def _ttl_ms(ttl: int | None, ttl_ms: int | None) -> int | None:
     return ttl_ms if ttl is None else ttl
 
 
-def _given(**fields: Any) -> dict[str, Any]:
-    """Return the fields without the omitted options, which are None."""
-    return {name: field for name, field in fields.items() if field is not None}
+def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, object]:
+    return given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
 
 
-def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
-    return _given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
-
-
-async def _write(call: Call, verb: str, fields: dict[str, Any], request_id: str | None) -> dict[str, Any]:
+async def _write(call: Call, verb: str, fields: dict[str, object], request_id: str | None) -> OperationResult:
     with _repeatable(request_id) as id:
-        return await call.with_client(lambda db: db.call(verb, fields | {"request_id": id}))
+        return await call.with_client(lambda db: OPERATION[verb].send(db.call, fields | given(request_id=id)))
 
 
 @contextmanager
@@ -261,7 +250,7 @@ def _repeatable(request_id: str | None) -> Iterator[str]:
         raise CommandFailed(error.code, f"{error}; {advice}", error.exit_code) from None
 
 
-def _print_receipt(call: Call, word: str, reply: dict[str, Any]) -> None:
+def _print_receipt(call: Call, word: str, reply: OperationResult) -> None:
     call.out.document(reply)
     version = version_text(reply["version"])
     at = "" if version is None else f" at version {version} of shard {reply['shard']}"
@@ -300,7 +289,7 @@ async def batch(
     - `bus-kv batch - --atomic < operations.json`
     """
     operations = _read_operations(file)
-    shared = _given(keyspace=keyspace, atomic=atomic, consistency=consistency)
+    shared = given(keyspace=keyspace, atomic=atomic, consistency=consistency)
     with _repeatable(request_id) as id:
         results = await call.with_client(lambda db: _send_batches(db, operations, shared, id))
     for result in results:
@@ -312,18 +301,18 @@ async def batch(
 
 
 async def _send_batches(
-    db: Client, operations: list[dict[str, Any]], shared: dict[str, Any], request_id: str
-) -> list[dict[str, Any]]:
+    db: Client, operations: list[Body], shared: dict[str, object], request_id: str
+) -> list[OperationOutcome]:
     """Send the requests under consecutive ids, so that a repeated command sends the same ones."""
     client, first = parse_request_id(request_id)
-    results: list[dict[str, Any]] = []
-    for number, ops in enumerate(_batches(operations, atomic=shared["atomic"]), first):
-        fields = {**shared, "ops": ops, "request_id": f"{client}:{number}"}
-        results += (await db.call("batch", fields))["results"]
+    results: list[OperationOutcome] = []
+    for number, ops in enumerate(_batches(operations, atomic=shared["atomic"] is True), first):
+        fields = shared | given(ops=ops, request_id=f"{client}:{number}")
+        results += (await BATCH.send(db.call, fields))["results"]
     return results
 
 
-def _batch_row(operation: dict[str, Any], result: dict[str, Any]) -> list[Any]:
+def _batch_row(operation: Body, result: OperationOutcome) -> list[object]:
     op, key = operation["op"], operation["key"]
     if "code" in result:
         return [op, key, f"{result['code']}: {result['message']}", None]
@@ -332,7 +321,7 @@ def _batch_row(operation: dict[str, Any], result: dict[str, Any]) -> list[Any]:
     return [op, key, outcome, version_text(result.get("version"))]
 
 
-def _read_operations(file: str) -> list[dict[str, Any]]:
+def _read_operations(file: str) -> list[Body]:
     """Read JSON lines or one JSON list. Only op and key are checked here; the node checks the other fields."""
     try:
         text = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
@@ -358,14 +347,14 @@ def _read_operations(file: str) -> list[dict[str, Any]]:
     return operations
 
 
-def _batches(operations: list[dict[str, Any]], *, atomic: bool) -> Iterator[list[dict[str, Any]]]:
+def _batches(operations: list[Body], *, atomic: bool) -> Iterator[list[Body]]:
     """Split operations into requests. An atomic batch is never split."""
     if atomic:
         if len(operations) > OPS_MAX:
             raise MalformedRequest(f"an atomic batch is limited to {OPS_MAX} operations")
         yield operations
         return
-    ops: list[dict[str, Any]] = []
+    ops: list[Body] = []
     size_bytes = 0
     for operation in operations:
         size = 64 + len(operation["key"]) + len(operation.get("value") or b"")

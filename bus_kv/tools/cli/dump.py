@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bus_kv.client.admin import min_copies_for
-from bus_kv.client.queries import pages
+from bus_kv.client.queries import SCAN, pages
 from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
 from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.requests import given
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
@@ -151,8 +152,7 @@ async def _contents(db: Client, names: list[str] | None) -> Contents:
 async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
     for name in keyspaces:
         # The keyspace's own level may be ONE, at which a replica can lack acknowledged writes.
-        fields = {"keyspace": name, "consistency": "quorum"}
-        async for page in pages(db.call, "scan", fields, "items", None, SCAN_LIMIT_MAX):
+        async for page in pages(db.call, SCAN, given(keyspace=name, consistency="quorum"), None, SCAN_LIMIT_MAX):
             for item in page["items"]:
                 expires_at = item.get("expires_at")
                 yield DumpRow(name, item["key"], item["value"], item["version"], expires_at)

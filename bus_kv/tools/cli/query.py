@@ -8,12 +8,14 @@ import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
+from bus_kv.client.queries import HISTORY
 from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
+from bus_kv.protocol.requests import given
 from bus_kv.protocol.watch import FROM_BEGINNING
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.process import stop_event, unless_stopped
@@ -90,12 +92,12 @@ async def history(
     - `bus-kv history apple`
     - `bus-kv history apple --limit 5 --json`
     """
-    fields = {"key": os.fsencode(key), "keyspace": keyspace}
-    versions, cursor = await call.with_client(lambda db: up_to(limit, db, "history", fields, "versions"))
-    call.out.document({"key": fields["key"], "versions": versions, "cursor": cursor})
-    columns = ["time", "version", "op", "value", "request_id"]
-    rows = [[time_text(v["time"]), version_text(v["version"]), *map(v.get, columns[2:])] for v in versions]
-    call.out.table(columns, rows)
+    fields = given(key=os.fsencode(key), keyspace=keyspace)
+    found = await call.with_client(lambda db: up_to(limit, db, HISTORY, fields))
+    versions, cursor = [past for page in found for past in page["versions"]], found[-1]["cursor"]
+    call.out.document({"key": os.fsencode(key), "versions": versions, "cursor": cursor})
+    rows = [[time_text(v["time"]), version_text(v["version"]), v["op"], v["value"], v["request_id"]] for v in versions]
+    call.out.table(["time", "version", "op", "value", "request_id"], rows)
     if cursor is not None:
         call.out.note("more results: increase --limit")
 
@@ -108,21 +110,24 @@ KEYSPACES_INTERVAL_S = 1.0
 VALUE_BYTES_SHOWN = 200
 """Length of the value prefix that is fetched for text output. JSON output has whole values."""
 
-COLUMNS = (
-    "time",
-    "keyspace",
-    "shard",
-    "epoch",
-    "seq",
-    "op",
-    "key",
-    "value",
-    "request_id",
-    "txn_id",
-    "trace_id",
-    "outcome",
-    "group_id",
-)
+
+class OplogRow(NamedTuple):
+    time: str
+    keyspace: str
+    shard: str | None
+    epoch: int
+    seq: int
+    op: str
+    key: bytes | None
+    value: bytes | None
+    request_id: str | None
+    txn_id: str | None
+    trace_id: str | None
+    outcome: str
+    group_id: str
+
+
+COLUMNS = OplogRow._fields
 
 
 async def oplog(
@@ -161,7 +166,7 @@ async def oplog(
         await call.with_client(lambda db: unless_stopped(_follow(call, db, query, key, wanted), stop))
         return
     rows = await call.with_client(lambda db: _newest(db, query))
-    call.out.document({"columns": COLUMNS, "rows": [[*row.values()] for row in rows]})
+    call.out.document({"columns": COLUMNS, "rows": rows})
     call.out.table([*SHOWN], map(shown, rows))
 
 
@@ -202,9 +207,8 @@ def select(filters: Sequence[str], *, limit: int, whole_values: bool) -> str:
     return f"SELECT {columns} FROM oplog{where} ORDER BY {order} LIMIT {literal(limit)}"
 
 
-async def _newest(db: Client, query: str) -> list[dict[str, Any]]:
-    rows = [dict(zip(COLUMNS, row, strict=True)) for row in (await db.sql(query)).rows]
-    return rows[::-1]
+async def _newest(db: Client, query: str) -> list[OplogRow]:
+    return [*map(OplogRow._make, reversed((await db.sql(query)).rows))]
 
 
 async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: dict[str, str]) -> None:
@@ -213,10 +217,10 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
     # The watches begin before the query, so nothing falls between them. Both may have an operation.
     watches = {name: await watch(keyspace=name) for name in (await db.map()).visible_keyspaces}
     rows = await _newest(db, query)
-    seen = {(row["epoch"], row["seq"]) for row in rows}
+    seen = {(row.epoch, row.seq) for row in rows}
 
-    def show_row(row: dict[str, Any]) -> None:
-        call.out.document(row)
+    def show_row(row: OplogRow) -> None:
+        call.out.document(row._asdict())
         call.out.line("  ".join("-" if cell is None else cell for cell in shown(row)))
 
     async def follow_keyspace(name: str) -> None:
@@ -232,7 +236,7 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
                 changes, received = watch(keyspace=name, since=error.cursor), []
                 await asyncio.sleep(KEYSPACES_INTERVAL_S)
             for row in [_as_row(name, change) for change in received if change.version not in seen]:
-                if wanted.items() <= row.items():
+                if wanted.items() <= row._asdict().items():
                     show_row(row)
 
     for row in rows:
@@ -251,35 +255,48 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
             task.cancel()
 
 
-def _as_row(keyspace: str, change: Change) -> dict[str, Any]:
+def _as_row(keyspace: str, change: Change) -> OplogRow:
     """Return a change as a row of the view `oplog`."""
-    details, (epoch, seq) = change.details or {}, change.version
-    known = {
-        "time": time_text(change.time_ms or 0),
-        "keyspace": keyspace,
-        "epoch": epoch,
-        "seq": seq,
-        "key": change.key,
-        "value": change.value,
-        "group_id": details["group"],
-    }
-    return {name: (details | known)[name] for name in COLUMNS}
+    details = change.details or {}
+    place = (time_text(change.time_ms or 0), keyspace, details["shard"], *change.version)
+    ids = (details["request_id"], details["txn_id"], details["trace_id"])
+    return OplogRow(*place, details["op"], change.key, change.value, *ids, details["outcome"], details["group"])
 
 
 SHOWN = ("time", "shard", "version", "op", "key", "value", "request_id")
 
 
-def shown(row: dict[str, Any]) -> list[str | None]:
+def shown(row: OplogRow) -> list[str | None]:
     """Return the `SHOWN` columns of an operation as text."""
-    version = f"{row['epoch']},{row['seq']}"
-    key, value = (None if row[n] is None else bytes_text(row[n]) for n in ("key", "value"))
-    return [row["time"], row["shard"], version, row["op"], key, value, row["request_id"]]
+    key, value = (None if data is None else bytes_text(data) for data in (row.key, row.value))
+    return [row.time, row.shard, f"{row.epoch},{row.seq}", row.op, key, value, row.request_id]
 
 
 # ---- txns ----
 
-TXN_COLUMNS = ("time", "txn_id", "outcome", "duration_ms", "participants", "keyspace", "key", "trace_id")
-LOCK_COLUMNS = ("time", "txn_id", "participants", "keyspace", "shard", "op", "key")
+
+class TxnRow(NamedTuple):
+    time: str
+    txn_id: str
+    outcome: str
+    duration_ms: int | None
+    participants: list[str]
+    keyspace: str | None
+    key: bytes | None
+    trace_id: str | None
+
+
+class LockRow(NamedTuple):
+    time: str
+    txn_id: str
+    participants: list[str]
+    keyspace: str
+    shard: str
+    op: str
+    key: bytes
+
+
+ViewRow = TypeVar("ViewRow", OplogRow, TxnRow, LockRow)
 
 
 async def txns_list(
@@ -294,8 +311,8 @@ async def txns_list(
     - `bus-kv txns list --limit 10`
     """
     found = await call.with_client(lambda db: newest_txns(db, limit))
-    call.out.document({"txns": found})
-    call.out.table([*TXN_COLUMNS[:-1]], [_cells(txn) for txn in found])
+    call.out.document({"txns": [txn._asdict() for txn in found]})
+    call.out.table(TxnRow._fields[:-1], [_cells(txn)[:-1] for txn in found])
 
 
 async def txns_show(
@@ -311,45 +328,41 @@ async def txns_show(
     txn, operations, held = await call.with_client(lambda db: find_txn(db, where))
     if txn is None:
         raise CommandFailed("TXN_UNKNOWN", f"there is no transaction {id}; see bus-kv txns list")
-    call.out.document({**txn, "operations": operations, "held": held})
-    for name, cell in zip(TXN_COLUMNS, [*_cells(txn), txn["trace_id"]], strict=True):
+    lists = {"operations": [row._asdict() for row in operations], "held": [row._asdict() for row in held]}
+    call.out.document(txn._asdict() | lists)
+    for name, cell in zip(TxnRow._fields, _cells(txn), strict=True):
         call.out.line(f"{name:12}  {'-' if cell is None else cell}")
     if operations:
         call.out.line()
         call.out.table([*SHOWN], map(shown, operations))
     if held:
         call.out.line()
-        rows = [[row["time"], row["shard"], row["op"], bytes_text(row["key"])] for row in held]
+        rows = [[row.time, row.shard, row.op, bytes_text(row.key)] for row in held]
         call.out.table(["held since", "shard", "op", "key"], rows)
 
 
-async def newest_txns(db: Client, limit: int) -> list[dict[str, Any]]:
+async def newest_txns(db: Client, limit: int) -> list[TxnRow]:
     """Return the newest transactions. An undecided one is described by its oldest lock."""
     undecided = (
         "SELECT DISTINCT ON (txn_id) *, 'undecided' AS outcome FROM locks ANTI JOIN txns USING (txn_id) ORDER BY time"
     )
     both = f"(FROM txns UNION ALL BY NAME ({undecided}))"
-    return await _rows(db, TXN_COLUMNS, f"{both} ORDER BY time DESC, seq DESC LIMIT {limit}")
+    return await _rows(db, TxnRow, f"{both} ORDER BY time DESC, seq DESC LIMIT {limit}")
 
 
-async def find_txn(db: Client, where: str) -> tuple[Any, list[dict[str, Any]], list[dict[str, Any]]]:
+async def find_txn(db: Client, where: str) -> tuple[TxnRow | None, list[OplogRow], list[LockRow]]:
     """Return the matching transaction or None, its applied operations, and its locks."""
-    held = await _rows(db, LOCK_COLUMNS, f"locks WHERE {where} ORDER BY time")
-    decided = await _rows(db, TXN_COLUMNS, f"txns WHERE {where}")
-    operations = await _rows(db, COLUMNS, f"oplog WHERE {where} ORDER BY time, group_id, seq")
-    txn = decided[0] if decided else _undecided(held[0]) if held else None
-    return txn, operations, held
+    held = await _rows(db, LockRow, f"locks WHERE {where} ORDER BY time")
+    txns = await _rows(db, TxnRow, f"txns WHERE {where}")
+    operations = await _rows(db, OplogRow, f"oplog WHERE {where} ORDER BY time, group_id, seq")
+    txns += [TxnRow(h.time, h.txn_id, "undecided", None, h.participants, h.keyspace, h.key, None) for h in held[:1]]
+    return next(iter(txns), None), operations, held
 
 
-async def _rows(db: Client, columns: tuple[str, ...], source: str) -> list[dict[str, Any]]:
-    found = await db.sql(f"SELECT {', '.join(columns)} FROM {source}")
-    return [dict(zip(columns, row, strict=True)) for row in found.rows]
+async def _rows(db: Client, kind: type[ViewRow], source: str) -> list[ViewRow]:
+    found = await db.sql(f"SELECT {', '.join(kind._fields)} FROM {source}")
+    return [kind(*row) for row in found.rows]
 
 
-def _undecided(held: dict[str, Any]) -> dict[str, Any]:
-    return {name: held.get(name) for name in TXN_COLUMNS} | {"outcome": "undecided"}
-
-
-def _cells(txn: dict[str, Any]) -> list[Any]:
-    key = None if txn["key"] is None else bytes_text(txn["key"])
-    return [key if name == "key" else txn[name] for name in TXN_COLUMNS[:-1]]
+def _cells(txn: TxnRow) -> list[object]:
+    return [bytes_text(cell) if isinstance(cell, bytes) else cell for cell in txn]

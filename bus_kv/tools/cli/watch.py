@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import quote
 
 import typer
@@ -195,7 +195,7 @@ async def publish(
 
 def _message(subjects: Subjects, keyspace: str, change: Change) -> Publication:
     epoch, seq = change.version
-    headers: dict[str, Any] = {
+    headers = {
         "Nats-Msg-Id": f"{epoch}.{seq}",
         "Bkv-Op": change.op,
         "Bkv-Key": quote(change.key, "/:@,=+"),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import bus_kv
-from bus_kv.client.queries import pages
+from bus_kv.client.queries import SCAN, pages
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.ranges import position_of
 from tests.support.cluster import cluster_on
@@ -118,9 +118,9 @@ async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
         assert len({half["new"]["id"] for half in halves}) == 2
         await check(db, written)
         seen = [item["key"].decode() for item in page["items"]]
-        rest = {"keyspace": USERS, "cursor": page["cursor"]}
-        async for page in pages(db.call, "scan", rest, "items", None):
-            seen += [item["key"].decode() for item in page["items"]]
+        rest: dict[str, object] = {"keyspace": USERS, "cursor": page["cursor"]}
+        async for later in pages(db.call, SCAN, rest, None):
+            seen += [item["key"].decode() for item in later["items"]]
         assert seen == sorted({*seen}, key=by_hash), "a cursor stays valid after a split"
         assert {*seen} >= {f"user/{i}" for i in range(COUNT)}
         for node in ("n1", "n2", "n3"):

@@ -39,7 +39,7 @@ async def test_quorum_polls_with_backoff_until_the_write_is_committed() -> None:
     shard = Shard("unknown", "primary", "primary", "quorum")
     receipt = shard.receipt()
     await receipt.quorum()
-    assert shard.asked == [{"shard": "s1", "version": [3, 43]}] * 4
+    assert shard.asked == [{"shard": "s1", "version": (3, 43)}] * 4
     assert len(shard.pauses_s) == 3
     assert shard.pauses_s == sorted({*shard.pauses_s})
     assert all(0.005 <= pause_s <= 0.5 for pause_s in shard.pauses_s)

@@ -6,7 +6,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.client.queries import count_pages, pages
+from bus_kv.client.queries import SCAN, count_pages, pages
 from bus_kv.tools.cli.output import cell_text, time_text
 from bus_kv.tools.cli.query import COLUMNS, conditions, literal, select
 
@@ -133,8 +133,8 @@ class Pager:
 @pytest.mark.parametrize("page_size", [1, 3, 1000])
 async def test_pages_continue_to_the_limit_or_the_end(limit: int | None, page_size: int):
     pager = Pager()
-    fields = {"prefix": b"p"}
-    got = [item async for page in pages(pager, "scan", fields, "items", limit, page_size) for item in page["items"]]
+    fields: dict[str, object] = {"prefix": b"p"}
+    got = [item async for page in pages(pager, SCAN, fields, limit, page_size) for item in page["items"]]
     assert got == [*range(10)][:limit]
     assert all(sent["prefix"] == b"p" for sent in pager.sent)
     assert fields == {"prefix": b"p"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 import duckdb
 import pytest
@@ -60,13 +60,14 @@ async def test_the_list_has_each_undecided_transaction_once(views: Views) -> Non
     views.hold("5.6", "c:9")
     db = cast("Client", views)
 
-    found: list[dict[str, Any]] = await newest_txns(db, 3)
+    found = await newest_txns(db, 3)
 
-    assert [(txn["txn_id"], txn["outcome"]) for txn in found] == [
+    assert [(txn.txn_id, txn.outcome) for txn in found] == [
         ("c:9", "undecided"),
         ("c:5", "committed"),
         ("c:4", "committed"),
     ]
     txn, operations, held = await find_txn(db, "txn_id = 'c:9'")
-    assert (txn["outcome"], operations, held[0]["key"]) == ("undecided", [], b"k")
+    assert txn is not None
+    assert (txn.outcome, operations, held[0].key) == ("undecided", [], b"k")
     assert await find_txn(db, "txn_id = 'c:10'") == (None, [], [])
