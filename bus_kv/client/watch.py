@@ -10,12 +10,16 @@ from typing import TYPE_CHECKING, Any, Self
 from zlib import crc32
 
 from bus_kv.errors import BusKVError, CursorTooOld
+from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.messages.watch import ChangesReply
+from bus_kv.protocol.requests import Body
 from bus_kv.protocol.shard_map import NodeState
 from bus_kv.protocol.watch import Cursor
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
 
+    from bus_kv.client.queries import SendVerb
     from bus_kv.protocol.batch import Version
     from bus_kv.protocol.shard_map import ShardMap
 
@@ -51,7 +55,7 @@ class Change:
     version: Version
     time_ms: int | None
     expires_at: int | None
-    details: dict[str, Any] | None
+    details: dict[str, str | None] | None
     """Set with `details=True`, except for initial values: see docs/reference/requests.md."""
     _reply: _Reply = field(repr=False)
 
@@ -78,9 +82,9 @@ class Watch:
 
     def __init__(
         self,
-        call: Callable[..., Awaitable[dict[str, Any]]],
+        call: SendVerb,
         known_map: Callable[[], Awaitable[ShardMap]],
-        fields: dict[str, Any],
+        fields: dict[str, object],
         since: str | None,
         timeout_s: float | None,
     ) -> None:
@@ -149,30 +153,19 @@ class Watch:
 
     async def _poll(self, wait_ms: int) -> None:
         cursor = self._cursor or self._since
-        fields = {**self._fields, "wait_ms": wait_ms, "cursor": cursor, "limit": self.page_size}
-        answer = await self._send(fields)
-        before = self._cursor or answer.get("from") or self._since or answer["cursor"]
-        reply = _Reply(before, answer["cursor"])
+        fields = self._fields | Body(wait_ms=wait_ms, cursor=cursor, limit=self.page_size)
+        answer = shaped(await self._send(fields), ChangesReply)
+        reply = _Reply(self._cursor or answer.start or self._since or answer.cursor, answer.cursor)
         changes = [
-            Change(
-                c["op"],
-                c["key"],
-                c.get("value"),
-                (*c["version"],),
-                c.get("time"),
-                c.get("expires_at"),
-                c.get("details"),
-                reply,
-            )
-            for c in answer["changes"]
+            Change(c.op, c.key, c.value, c.version, c.time, c.expires_at, c.details, reply) for c in answer.changes
         ]
         reply.last = changes[-1] if changes else None
         self._delivered = self._delivered if self._received else None
         self._received += changes
         self._cursor = reply.after
-        self._has_values, self.lag_ms = answer["current"], answer["lag_ms"]
+        self._has_values, self.lag_ms = answer.current, answer.lag_ms
 
-    async def _send(self, fields: dict[str, Any]) -> dict[str, Any]:
+    async def _send(self, fields: dict[str, object]) -> object:
         """Send a poll to one node after the other, until one answers or the time is over."""
         if not self._cursor:  # a watch that cannot begin fails like any other call
             return await self._call("changes", fields)
@@ -198,7 +191,7 @@ class Watch:
             failed.clear()
         if self._node in live and self._node not in failed:
             return self._node
-        groups = [map.groups[id] for id in {s.group for s in map.stretches(self._fields["keyspace"])}]
+        groups = [map.groups[id] for id in {s.group for s in map.stretches(str(self._fields["keyspace"]))}]
 
         def rank(node: str) -> tuple[int, int]:
             own = [g for g in groups if g.member(node)]

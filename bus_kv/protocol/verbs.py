@@ -337,7 +337,7 @@ OTHER_VERB = Verb(Fields, "routed")
 # ---- parsing ----
 
 
-def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> r.Request:
+def parse_request(verb: str, body: dict[str, object], sizes: Sizes) -> r.Request:
     """Parse the body of `bkv.<verb>`. Raises a RequestError."""
     if verb not in VERBS:
         raise UnknownVerb(f"there is no verb {verb!r}; the verbs are {', '.join(VERBS)}")

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec import structs, to_builtins
+from msgspec import structs
 
 from bus_kv.core.timers import Timers
-from bus_kv.errors import BusKVError, CursorTooOld, MalformedRequest, Overloaded, ShardUnavailable
+from bus_kv.errors import BusKVError, CursorTooOld, ErrorDetail, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.codec import encode_body
+from bus_kv.protocol.codec import encode_body, unshaped
 from bus_kv.protocol.messages.base import Refused, bind
-from bus_kv.protocol.messages.watch import AwaitChange, KeyChanges, ReadChanges, Woken
+from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges, ReadChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.shard_map import NodeState, ShardState, changed_records
 from bus_kv.protocol.watch import (
@@ -40,6 +40,7 @@ from nodes.kv.changes import RECREATED, points_of
 if TYPE_CHECKING:
     from bus_kv.protocol.batch import Version
     from bus_kv.protocol.codec import Codec
+    from bus_kv.protocol.requests import KeyRange
     from bus_kv.protocol.shard_map import Group, ShardMap
     from bus_kv.protocol.watch import ChangesRequest
     from nodes.context import Context
@@ -121,7 +122,7 @@ class Watches:
         self._polls: dict[ChangesRequest, _Poll] = {}
         self.due: dict[_Poll, None] = {}
         """The polls that sweep at the next tick."""
-        self._waits: dict[tuple[Any, ...], _Wait] = {}
+        self._waits: dict[tuple[str, bytes, KeyRange], _Wait] = {}
         self.timers = Timers[_Poll]()
         self._avoid_until_ns: dict[str, int] = {}
         self._tick_ns = self._last_id = self._clients = 0
@@ -232,8 +233,7 @@ class Watches:
         del poll.failures[poll.legs.pop(0).name]
         poll.cursor = poll.cursor.replaced(answer.segments)
         if answer.lost:
-            since = {} if answer.since is None else {"since": answer.since}
-            return self._reply(poll, _too_old(answer.lost, poll.cursor, **since))
+            return self._reply(poll, _too_old(answer.lost, poll.cursor, answer.since))
         if read.values and read.segments[0].point is None and not answer.changes:
             answer = structs.replace(answer, lag_ms=1)  # an empty page does not mean that nothing has changed
         if answer.changes or answer.lag_ms:
@@ -286,7 +286,7 @@ class Watches:
                 node.calls.ask(member, AwaitChange(wait), on_woken)
         return None
 
-    def _on_woken(self, name: tuple[Any, ...], shared: _Wait, reply: Woken | Refused) -> None:
+    def _on_woken(self, name: tuple[str, bytes, KeyRange], shared: _Wait, reply: Woken | Refused) -> None:
         """Skip the positions without changes. Under load they would leave the buffer before the next sweep."""
         if self._waits.get(name) is shared:
             del self._waits[name]
@@ -373,22 +373,18 @@ class Watches:
         for change in changes if poll.request.details else ():
             shard = self._node.map.shard_of(poll.request.keyspace, change.key)
             change.details = {**(change.details or {}), "shard": shard.id if shard else None}
+        start = poll.given.encode() if poll.request.cursor in (None, FROM_BEGINNING) else ""
         while True:
             is_current = all(segment.point is not None for segment in cursor.segments)
-            reply = {
-                "changes": to_builtins(changes, builtin_types=(bytes,)),
-                "cursor": cursor.encode(),
-                "current": is_current,
-            }
-            if poll.request.cursor in (None, FROM_BEGINNING):
-                reply["from"] = poll.given.encode()
-            reply["lag_ms"] = lag_ms
-            body = encode_body(codec, reply)
+            reply = ChangesReply(
+                changes=changes, cursor=cursor.encode(), current=is_current, start=start, lag_ms=lag_ms
+            )
+            body = encode_body(codec, unshaped(reply))
             if len(body) <= self._node.sizes.message:
                 return body
             if len(changes) <= 1:
                 name = repr(changes[0].key[:40])[1:] if changes else "the reply"
-                return self._requests.slices.offer(codec, reply, name, cursor=reply["cursor"])
+                return self._requests.slices.offer(codec, unshaped(reply), name, cursor=reply.cursor)
             changes, lag_ms = changes[: len(changes) // 2], max(lag_ms, 1)
             cursor = poll.given.up_to(poll.cursor, changes[-1].key, changes[-1].version)
 
@@ -449,6 +445,7 @@ def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
     return tokens == asked and segments[0].point is not None
 
 
-def _too_old(reason: str, cursor: Cursor, **detail: Any) -> BusKVError:
+def _too_old(reason: str, cursor: Cursor, since: int | None = None) -> BusKVError:
     advice = "begin again with values, or skip the gap with this error's cursor"
-    return CursorTooOld(f"{reason}: {advice}", cursor=cursor.encode(), **detail)
+    detail: ErrorDetail = {"cursor": cursor.encode()} if since is None else {"cursor": cursor.encode(), "since": since}
+    return CursorTooOld(f"{reason}: {advice}", **detail)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from base64 import b64encode
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
-from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, ValueTooLarge
+from bus_kv.errors import BusKVError, ErrorDetail, Overloaded, ShardUnavailable, ValueTooLarge
 from bus_kv.protocol.codec import Codec, encode_body
 from bus_kv.protocol.messages.base import FetchPiece, Piece, Refused
 from bus_kv.protocol.requests import SliceRequest
@@ -22,14 +22,16 @@ if TYPE_CHECKING:
     from nodes.context import Context
     from nodes.groups.transport import Transport
 
-    Respond = Callable[[dict[str, Any] | BusKVError], None]
+    Respond = Callable[[dict[str, object] | BusKVError], None]
 
 
 class Slices:
     def __init__(self, node: Context, transport: Transport) -> None:
         self._node, self._transport = node, transport
 
-    def offer(self, codec: Codec, reply: Mapping[str, object], what: str, **detail: Any) -> bytes | ValueTooLarge:
+    def offer(
+        self, codec: Codec, reply: Mapping[str, object], what: str, **detail: Unpack[ErrorDetail]
+    ) -> bytes | ValueTooLarge:
         """Encode a reply that was too large, if it fits with its values in base64. Otherwise offer its first slice."""
         body = encode_body(codec, reply)
         if codec is Codec.JSON:
@@ -39,7 +41,7 @@ class Slices:
         first = SliceRequest(self._node.config.id, self._transport.keep(body), 0, len(body))
         advice = "request this error's slice" + (", or ask in CBOR" if codec is Codec.JSON else "")
         text = f"{what} is too big for one message: {advice}"
-        return ValueTooLarge(text, slice=first.name, **detail)
+        return ValueTooLarge(text, **ErrorDetail(slice=first.name) | detail)
 
     def fetch(self, request: SliceRequest, codec: Codec, respond: Respond) -> None:
         """Reply with a slice and the name of the next, from this node or from the one that has the reply."""

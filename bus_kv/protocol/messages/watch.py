@@ -24,6 +24,18 @@ class KeyChange(Struct, kw_only=True, omit_defaults=True, gc=False):
     details: dict[str, str | None] | None = None
 
 
+class ChangesReply(Struct, kw_only=True, omit_defaults=True, rename={"start": "from"}):
+    """The gateway's reply to the client."""
+
+    changes: list[KeyChange]
+    cursor: str
+    current: bool
+    """Whether the watch has had all its initial values."""
+    start: str = ""
+    """The cursor before the changes, if the request had none or "beginning"."""
+    lag_ms: int
+
+
 class KeyChanges(Message, tag="changes"):
     changes: list[KeyChange]
     segments: list[Segment]

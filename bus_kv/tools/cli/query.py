@@ -260,7 +260,8 @@ def _as_row(keyspace: str, change: Change) -> OplogRow:
     details = change.details or {}
     place = (time_text(change.time_ms or 0), keyspace, details["shard"], *change.version)
     ids = (details["request_id"], details["txn_id"], details["trace_id"])
-    return OplogRow(*place, details["op"], change.key, change.value, *ids, details["outcome"], details["group"])
+    op, outcome, group = (details[name] or "" for name in ("op", "outcome", "group"))
+    return OplogRow(*place, op, change.key, change.value, *ids, outcome, group)
 
 
 SHOWN = ("time", "shard", "version", "op", "key", "value", "request_id")
