@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.counters import Endpoint
 from bus_kv.core.machine import Halt, Publish, Ready, Received, Responded, StoreCas, Stored, StoreGet
@@ -42,7 +42,7 @@ from coordinator.shards.ranges import RangeOrders, with_confirmed_ranges, withou
 from coordinator.shards.staging import with_reveal_steps
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from bus_kv.core.machine import Event
     from bus_kv.knobs import Knobs
@@ -90,7 +90,7 @@ class CoordinatorMachine:
         self._store_sent_ns = self._store_replied_ns = 0
         self._wanted: ShardMap | None = None
         """The map of the compare-and-set whose outcome is not known yet."""
-        self._wanted_document: dict[str, Any] | None = None
+        self._wanted_document: object = None
         self._reread_version = 0
         """The newest map version in a heartbeat that has caused a read of the store."""
         self._undelivered = 0, 0
@@ -392,7 +392,7 @@ class CoordinatorMachine:
         self._admin.on_request(message.name, message.body, self.map, self._context.now_ns, respond)
         collect_maps(self._context, self._monitor.poll)
 
-    def _respond(self, request: Received, began_ns: int, result: dict[str, Any] | BusKVError) -> None:
+    def _respond(self, request: Received, began_ns: int, result: Mapping[str, object] | BusKVError) -> None:
         failure = result if isinstance(result, BusKVError) else None
         self.endpoint.record(self._context.now_ns - began_ns, failure)
         body = encode_body(codec_of(request.body), result.to_body() if isinstance(result, BusKVError) else result)

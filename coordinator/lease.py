@@ -6,7 +6,7 @@ compare-and-set. A coordinator takes a lease that has not changed for `lease_s` 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Note, StoreCas, Stored, StoreGet
 from bus_kv.core.timers import NEVER_NS
@@ -26,7 +26,7 @@ class Lease:
         """Correlation of the store request in flight, or 0."""
         self.deadline_ns = NEVER_NS
         self._holder = ""
-        self._record: dict[str, Any] = {"holder": context.config.id, "nonce": nonce, "count": 0}
+        self._nonce, self._renewals = nonce, 0
         self._lease_ns = int(context.knobs.lease_s * SECOND_NS)
         self._last = Stored(0)
         """The last successful reply of the store."""
@@ -51,7 +51,7 @@ class Lease:
         self._last, self._answered_ns = stored, now_ns
         record = stored.document or {}  # any client may have written it
         holder = str(record.get("holder") or "")
-        self.active = record.get("nonce") == self._record["nonce"]
+        self.active = record.get("nonce") == self._nonce
         if not self.active and (not holder or now_ns - self._changed_ns >= self._lease_ns):
             self._send(is_write=True)
         else:
@@ -71,15 +71,18 @@ class Lease:
         """Let a standby take over at once."""
         if self.active:
             self.active = False
-            context, free = self._context, {**self._record, "holder": ""}
-            context.emit(StoreCas(context.next_correlation(), KEY, self._last.revision, free))
+            self._store(self._context.next_correlation(), holder="")
+
+    def _store(self, correlation: int, holder: str) -> None:
+        record = {"holder": holder, "nonce": self._nonce, "count": self._renewals}
+        self._context.emit(StoreCas(correlation, KEY, self._last.revision, record))
 
     def _send(self, *, is_write: bool) -> None:
         context = self._context
         self.pending = context.next_correlation()
         self.deadline_ns = context.now_ns + self._lease_ns // 3
         if is_write:
-            self._record = {**self._record, "count": self._record["count"] + 1}
-            context.emit(StoreCas(self.pending, KEY, self._last.revision, self._record))
+            self._renewals += 1
+            self._store(self.pending, context.config.id)
         else:
             context.emit(StoreGet(self.pending, KEY))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from bus_kv.client.arguments import as_bytes, as_key, as_many, check_scope
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.admin_replies import RebalancePlan
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import (
     CreatedKeyspace,
@@ -220,13 +221,13 @@ async def _repeated(db: Administration, verb: str, fields: dict[str, Any]) -> di
         await asyncio.sleep(POLL_S)
 
 
-async def rebalance(db: Administration) -> dict[str, Any]:
+async def rebalance(db: Administration) -> RebalancePlan:
     """Spread shards, replicas and primaries evenly. Return the initial plan."""
-    first = moves = await db.admin("rebalance", {})
-    while moves["steps"]:
+    first = moves = shaped(await db.admin("rebalance", {}), RebalancePlan)
+    while moves.steps:
         await asyncio.sleep(POLL_S)
         # Poll by repeating the command, so that it also reaches a coordinator that has just taken over.
-        moves = await db.admin("rebalance", {})
+        moves = shaped(await db.admin("rebalance", {}), RebalancePlan)
     return first
 
 

@@ -6,12 +6,13 @@ nodes/groups/cut.py is their side. A cut is tried once and stores nothing. If it
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from bus_kv.core.node_calls import NO_ANSWER
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.admin_replies import KeyspaceAtCut, TakenCut
 from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import ShardMap
     from coordinator.view import ClusterView
 
-    Result: TypeAlias = dict[str, Any] | BusKVError
+    Result: TypeAlias = TakenCut | BusKVError
 
 FIRST_FORMAT = 2
 """Nodes that know this format can pause, whichever format the cluster writes."""
@@ -123,15 +124,15 @@ class _Cut:
             cursor = Cursor(scope_of(name, (b"", None)), keyspace.identity, empty)
             shards = map.ordered(name)
             bounds = [s.start for s in shards[1:] if keyspace.policy == "range" and not s.is_auto]
-            keyspaces[name] = {
+            keyspaces[name] = KeyspaceAtCut(
                 **unshaped(keyspace.public()),
-                "shards": len(shards),
-                "split_at": bounds,
-                "restored": bool(keyspace.is_restored),
-                "cursor": cursor.replaced(segments).encode(),
-            }
+                shards=len(shards),
+                split_at=bounds,
+                restored=bool(keyspace.is_restored),
+                cursor=cursor.replaced(segments).encode(),
+            )
         recovered = max([group.recovered for group in map.groups.values()], default=0)
-        return {"time": self._time_ms, "recovered": recovered, "keyspaces": keyspaces}
+        return TakenCut(self._time_ms, recovered, keyspaces)
 
 
 def _obstacle(map: ShardMap, view: ClusterView) -> str:

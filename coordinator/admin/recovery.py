@@ -10,14 +10,21 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import UNSET
 
 from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.admin_replies import (
+    LogEnd,
+    RecoveredGroup,
+    RecoveryPlan,
+    RecoveryResult,
+    RemainingReplica,
+    StoppedGroup,
+)
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages.base import Ask, Refused, bind, checked_group
@@ -26,7 +33,7 @@ from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_rang
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Shard, ShardState, from_document
 from coordinator.groups.roles import Roles, is_stopped, next_epoch, reconfigured, with_record
 from coordinator.shards.layout import next_name
-from coordinator.shards.ranges import AT_REST, confirmation_of, without_records
+from coordinator.shards.ranges import confirmation_of, without_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,8 +44,6 @@ if TYPE_CHECKING:
     from coordinator.context import Context
     from coordinator.view import ClusterView, Confirmed
 
-    Ownership = tuple[Ranges, dict[str, Any]]
-    """Token ranges, and the field values for the shards in them."""
 
 VERSIONS_SKIPPED = EPOCHS_SKIPPED = 1000
 """Versions and epochs that a restored map skips, because the store may have lost some that no node has seen."""
@@ -193,6 +198,16 @@ def finish_restore(context: Context, old: ShardMap, new: ShardMap) -> None:
 # ---- adopt the ranges of the logs ----
 
 
+class _Owner(NamedTuple):
+    """The fields that a shard gets if it lies in the ranges of a log."""
+
+    group: str
+    state: ShardState = ShardState.OK
+    since: int = 0
+    taker: str = ""
+    number: int = 0
+
+
 def with_log_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
     """Correct a restored map from the ranges and the last hand-over that each log has reported.
 
@@ -212,8 +227,8 @@ def with_log_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
         shards=map.shards | {id: now for id, now in shards.items() if now},
         last_epoch=max(map.last_epoch, *[reply.handed.number for reply in replies.values()]),
     )
-    for ranges, fields in owners:
-        map = _with_unnamed(ranges - map.ranges_of(map.shards.values()), fields, map)
+    for ranges, owner in owners:
+        map = _with_unnamed(ranges - map.ranges_of(map.shards.values()), owner, map)
     for id, reply in replies.items():
         # After a forced recovery, a log may again have a range that it had handed over.
         has_more = reply.ranges - map.ranges_of(map.shards_of(id))
@@ -228,15 +243,15 @@ def _is_independent(id: str, reply: Confirmed, map: ShardMap) -> bool:
     return not reply.ranges & map.ranges_of([s for s in map.shards.values() if s.group != id])
 
 
-def _owners(replies: dict[str, Confirmed], map: ShardMap) -> list[Ownership]:
+def _owners(replies: dict[str, Confirmed], map: ShardMap) -> list[tuple[Ranges, _Owner]]:
     """Return the owners of all reported ranges. Where ranges overlap, the first owner wins."""
     ids = sorted(replies, key=lambda id: -replies[id].handed.number)
-    owners: list[Ownership] = [(replies[id].ranges, {**AT_REST, "group": id}) for id in ids]
+    owners = [(replies[id].ranges, _Owner(id)) for id in ids]
     for id in ids:
         handed = replies[id].handed
         if handed.giver == id and _is_gain_pending(handed, replies, map):
-            moving = {"state": ShardState.MOVING, "since": map.map_version + 1, "group": id}
-            owners.append((handed.ranges, {**moving, "taker": handed.taker, "number": handed.number}))
+            moving = _Owner(id, ShardState.MOVING, map.map_version + 1, handed.taker, handed.number)
+            owners.append((handed.ranges, moving))
     return owners
 
 
@@ -251,27 +266,27 @@ def _is_gain_pending(loss: HandOver, replies: dict[str, Confirmed], map: ShardMa
     return is_known or max(taker.created, taker.recovered) < loss.number
 
 
-def _assigned(shard: Shard, owners: list[Ownership], map: ShardMap) -> Shard | None:
+def _assigned(shard: Shard, owners: list[tuple[Ranges, _Owner]], map: ShardMap) -> Shard | None:
     """Assign a shard to the owner of its whole range, or return None. A hand-over without a loss starts again."""
     tokens = map.tokens_of(shard)
-    for ranges, fields in owners:
+    for ranges, owner in owners:
         if ranges.covers(*tokens):
-            is_deleted = shard.state is ShardState.DELETED and shard.group == fields["group"]
-            return shard if is_deleted and not fields["taker"] else replace(shard, **fields)
+            is_deleted = shard.state is ShardState.DELETED and shard.group == owner.group
+            return shard if is_deleted and not owner.taker else replace(shard, **owner._asdict())
     is_free = not any(ranges & Ranges(tokens) for ranges, _ in owners)
     is_replaced = shard.state is ShardState.DELETED and shard.keyspace in map.reveal_targets
     return shard if (shard.state is ShardState.NEW or is_replaced) and is_free else None
 
 
-def _with_unnamed(unnamed: Ranges, fields: dict[str, Any], map: ShardMap) -> ShardMap:
+def _with_unnamed(unnamed: Ranges, owner: _Owner, map: ShardMap) -> ShardMap:
     while unnamed:
         start, last = unnamed[0], token_range(unnamed[0][:PREFIX_BYTES])[1]
         end = min(unnamed[1], last)
         unnamed -= Ranges([start, end])
-        name, map = _with_keyspace_of(start, map.groups[fields["group"]], map)
+        name, map = _with_keyspace_of(start, map.groups[owner.group], map)
         id, number = next_name(name, map)
         bounds = start[PREFIX_BYTES:], None if end == last else end[PREFIX_BYTES:]
-        shard = Shard(id, name, *bounds, **fields)
+        shard = Shard(id, name, *bounds, **owner._asdict())
         map = replace(map, shards={**map.shards, id: shard}, last_epoch=number)
     return map
 
@@ -299,7 +314,7 @@ class Recovery:
 
     def __init__(self, view: ClusterView, ask: Ask) -> None:
         self._view = view
-        self._accepted: dict[str, tuple[int, dict[str, Any]]] = {}
+        self._accepted: dict[str, tuple[int, RemainingReplica]] = {}
         """Group -> its epoch in the plan, and the replica to continue from."""
         self._copies: dict[str, Copies | Refused] = {}
         """Node -> its reply."""
@@ -318,75 +333,67 @@ class Recovery:
             raise ShardUnavailable(f"node {silent[0]} does not reply; retry in a moment")
         return len(self._copies) == len(self._asked)
 
-    def plan(self, map: ShardMap) -> dict[str, Any]:
+    def plan(self, map: ShardMap) -> RecoveryPlan:
         """List the remaining replicas of each stopped group, and the writes that are known to be missing."""
         groups = [
-            {**self._describe(group, self._copies_of(group)), "shards": [s.id for s in map.shards_of(id)]}
-            for id, group in sorted(map.groups.items())
-            if is_stopped(group, self._view)
+            self._describe(group, map) for _, group in sorted(map.groups.items()) if is_stopped(group, self._view)
         ]
-        lost = sorted({node for group in groups for node in group["lost"]})
-        named = [(s["group"], s["epoch"], s["lost"], s["copies"][:1]) for s in groups]
+        lost = sorted({node for group in groups for node in group.lost})
+        named = [(s.group, s.epoch, s.lost, s.copies[:1]) for s in groups]
         id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
         # A former member may have writes that the live nodes lack.
         unasked = sorted(map.nodes.keys() - self._copies.keys() - {*lost})
-        return {"plan": id if groups else None, "lost": lost, "unasked": unasked, "groups": groups}
+        return RecoveryPlan(plan=id if groups else None, lost=lost, unasked=unasked, groups=groups)
 
-    def _copies_of(self, group: Group) -> list[dict[str, Any]]:
+    def _copies_of(self, group: Group) -> list[RemainingReplica]:
         """Return the remaining replicas of a group, best first."""
         members = {member.node for member in _last_members(group) if self._view.is_up(member)}
         copies = [
-            {"node": node, "last": [*copy.last], "time_ms": copy.time_ms, "is_whole": copy.is_whole or node in members}
+            RemainingReplica(node, copy.last, copy.time_ms, copy.is_whole or node in members)
             for node, reported in sorted(self._copies.items())
             if isinstance(reported, Copies)
             for copy in reported.copies
             if copy.group == group.id and copy.epoch >= group.begun and copy.last[1]
         ]
-        return sorted(copies, key=itemgetter("is_whole", "last"), reverse=True)
+        return sorted(copies, key=lambda copy: (copy.is_whole, copy.last), reverse=True)
 
-    def _describe(self, group: Group, copies: list[dict[str, Any]]) -> dict[str, Any]:
+    def _describe(self, group: Group, map: ShardMap) -> StoppedGroup:
         lost = [member for member in _last_members(group) if not self._view.is_up(member)]
-        heard = self._last_reported(group, lost)
-        end = copies[0]["last"][1] if copies else 0
-        return {
-            "group": group.id,
-            "epoch": group.epoch,
-            "copies": copies,
-            "lost": sorted([member.node for member in lost]),
-            "heard": heard,
-            "missing": max(heard["last"][1] - end, 0) if heard else None,
-        }
+        copies, heard = self._copies_of(group), self._last_reported(group, lost)
+        missing = max(heard.last[1] - (copies[0].last[1] if copies else 0), 0) if heard else None
+        nodes, shards = sorted([member.node for member in lost]), [shard.id for shard in map.shards_of(group.id)]
+        return StoppedGroup(group.id, group.epoch, copies, nodes, heard, missing, shards)
 
-    def _last_reported(self, group: Group, lost: list[Member]) -> dict[str, Any] | None:
+    def _last_reported(self, group: Group, lost: list[Member]) -> LogEnd | None:
         """Return the greatest log end in the heartbeats of the lost disks. They may have written more since."""
         beats = [*self._view.beats.values(), *self._view.former.values()]
-        reported: list[dict[str, Any]] = [
-            {"node": beat.node, "last": [*report.last], "time_ms": beat.clock_ms}
+        reported = [
+            LogEnd(beat.node, report.last, beat.clock_ms)
             for beat in beats
             if Member(beat.node, beat.incarnation) in lost
             if (report := beat.report(group.id))
         ]
-        return max(reported, key=lambda end: (end["last"], end["time_ms"]), default=None)
+        return max(reported, key=lambda end: (end.last, end.time_ms), default=None)
 
     def accept(self, map: ShardMap, request: RecoverRequest) -> None:
         """Accept a plan that an operator has confirmed. Raises PreconditionFailed if it is stale or unusable."""
         now = self.plan(map)
-        if now["plan"] != request.plan:
+        if now.plan != request.plan:
             raise PreconditionFailed("the plan has changed or is no longer needed: see bus-kv recover")
-        names = ",".join(now["lost"])
-        if request.lost is UNSET or sorted(request.lost) != now["lost"]:
+        names = ",".join(now.lost)
+        if request.lost is UNSET or sorted(request.lost) != now.lost:
             raise PreconditionFailed(f"the plan declares the disks of other nodes lost: {names}")
-        for node in now["lost"]:
+        for node in now.lost:
             left_s = DOWN_S - self._view.downtime_ns(node) // SECOND_NS
             if node in self._view.down and left_s > 0:
                 raise PreconditionFailed(
                     f"node {node} was up a moment ago: start it again; if its disk is really lost, send "
                     f"this again in {left_s} s"
                 )
-        self._accepted = {s["group"]: (s["epoch"], s["copies"][0]) for s in now["groups"] if s["copies"]}
-        self._left = [s["group"] for s in now["groups"] if not s["copies"]]
+        self._accepted = {s.group: (s.epoch, s.copies[0]) for s in now.groups if s.copies}
+        self._left = [s.group for s in now.groups if not s.copies]
         if not self._accepted:
-            group = next(s["group"] for s in now["groups"] if s["lost"])
+            group = next(s.group for s in now.groups if s.lost)
             raise PreconditionFailed(
                 f"no replica of group {group} can be used: start a node that has one, or save the data "
                 f"directories and give up its keys (bus-kv shards delete {group} --force)"
@@ -397,17 +404,17 @@ class Recovery:
         groups = {
             id: _recovered(old.groups[id], copy, beat.incarnation, epoch, nonce())
             for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
-            if id in old.groups and old.groups[id].epoch == planned and (beat := view.beats.get(copy["node"]))
+            if id in old.groups and old.groups[id].epoch == planned and (beat := view.beats.get(copy.node))
         }
         if not groups:
             return old
         last_epoch = max([group.epoch for group in groups.values()])
         return replace(old, groups={**old.groups, **groups}, last_epoch=last_epoch)
 
-    def result(self, map: ShardMap) -> dict[str, Any] | None:
+    def result(self, map: ShardMap) -> RecoveryResult | None:
         """Return the reply to `recover`, or None until all groups of the plan serve again."""
         done = [
-            {"group": id, "epoch": group.epoch, "node": copy["node"], "last": copy["last"]}
+            RecoveredGroup(id, group.epoch, copy.node, copy.last)
             for id, (planned, copy) in self._accepted.items()
             if (group := map.groups.get(id))
             and group.recovered > planned
@@ -416,21 +423,21 @@ class Recovery:
             and (not group.reconcile or (group.reconcile == "log" and self._left))
         ]
         is_done = self._accepted and len(done) == len(self._accepted)
-        return {"recovered": done, "left": self._left} if is_done else None
+        return RecoveryResult(done, self._left) if is_done else None
 
 
-def _recovered(group: Group, copy: dict[str, Any], incarnation: str, epoch: int, nonce: str) -> Group:
+def _recovered(group: Group, copy: RemainingReplica, incarnation: str, epoch: int, nonce: str) -> Group:
     """Return a record that seals and opens one replica as if it had been the only member.
 
     Replicas that have promised less than `recovered` no longer belong to the group (`Group.begun`), so the two
     histories never mix. The log may lack range changes and is reconciled with the map.
     """
-    only = (Member(copy["node"], incarnation),)
-    new = reconfigured(group, Roles(only, copy["node"]), epoch, nonce)
+    only = (Member(copy.node, incarnation),)
+    new = reconfigured(group, Roles(only, copy.node), epoch, nonce)
     last = new.last_active
     return replace(
         new,
-        last_active=last and replace(last, members=only, primary=copy["node"]),
+        last_active=last and replace(last, members=only, primary=copy.node),
         recovered=epoch,
         reconcile=group.reconcile or "map",
         move=None,

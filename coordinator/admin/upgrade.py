@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Publish
 from bus_kv.errors import PreconditionFailed
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.admin_replies import ProcessRelease, UpgradeStatus
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat
 from bus_kv.protocol.shard_map import NodeState
@@ -61,19 +62,13 @@ class Coordinators:
             self._beats[id], self._heard_ns[id] = beat, self._context.now_ns
 
 
-def upgrade_status(map: ShardMap, view: ClusterView) -> dict[str, Any]:
-    """Return the format, the newest one that any process knows, and the release of each process."""
-    nodes = [("node", id, str(node.state), node.release, node.formats) for id, node in sorted(map.nodes.items())]
-    coordinators = sorted(
-        ("coordinator", id, "standby" if i else "active", beat.release, beat.formats)
-        for i, (id, beat) in enumerate(view.coordinators.items())
-    )
-    names = ("role", "id", "state", "release", "formats")
-    return {
-        "format": map.format,
-        "newest": max([formats[1] for *_, formats in (*nodes, *coordinators)], default=map.format),
-        "processes": [dict(zip(names, row, strict=True)) for row in (*nodes, *coordinators)],
-    }
+def upgrade_status(map: ShardMap, view: ClusterView) -> UpgradeStatus:
+    processes = [ProcessRelease("node", id, str(n.state), n.release, n.formats) for id, n in sorted(map.nodes.items())]
+    own = next(iter(view.coordinators), "")
+    for id, beat in sorted(view.coordinators.items()):
+        state = "active" if id == own else "standby"
+        processes.append(ProcessRelease("coordinator", id, state, beat.release, beat.formats))
+    return UpgradeStatus(map.format, max([p.formats[1] for p in processes], default=map.format), processes)
 
 
 def has_heard_all(map: ShardMap, view: ClusterView) -> bool:
@@ -86,10 +81,10 @@ def has_heard_all(map: ShardMap, view: ClusterView) -> bool:
 def with_newest_format(view: ClusterView, map: ShardMap) -> ShardMap:
     """Raise the format if every process can use it (V1). Raises PreconditionFailed."""
     status = upgrade_status(map, view)
-    newest = status["newest"]
+    newest = status.newest
     if newest <= map.format or not has_heard_all(map, view):
         return map
-    if behind := [f"{p['role']} {p['id']}" for p in status["processes"] if p["formats"][1] < newest]:
+    if behind := [f"{p.role} {p.id}" for p in status.processes if p.formats[1] < newest]:
         more = f" and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
         raise PreconditionFailed(
             f"{', '.join(behind[:NAMED_MAX])}{more} cannot use format {newest}: upgrade each, or "

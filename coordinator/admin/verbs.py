@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct, structs
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
@@ -28,11 +28,12 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import admin
+from bus_kv.protocol.admin_replies import SplitShards, StoreCheck
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
 from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
-from bus_kv.protocol.public_map import ServedGroup
+from bus_kv.protocol.public_map import CreatedKeyspace, DeletedKeyspace, DeletedShard, ServedGroup
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import (
@@ -79,14 +80,15 @@ from coordinator.shards.layout import (
 from coordinator.shards.staging import revealed_as, staging_of, with_reveal, with_staged
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.shard_map import Group, Shard, ShardMap, Staging
     from coordinator.admin.operations import Operations
     from coordinator.view import Change, ClusterView
 
-    Result: TypeAlias = dict[str, Any] | BusKVError
+    Result: TypeAlias = Struct | Mapping[str, object] | BusKVError
+    Respond: TypeAlias = Callable[[Mapping[str, object] | BusKVError], None]
     Check: TypeAlias = Callable[[ShardMap], Result | None]
 
 WAIT_NS = 10 * SECOND_NS
@@ -102,7 +104,7 @@ STORE_VERBS = ("check", "recover", "restore")
 class _Pending:
     deadline_ns: int
     check: Check
-    respond: Callable[[Result], None]
+    respond: Respond
     verb: str
     cleanups: list[Callable[[], object]]
     """Callbacks that withdraw the request from the view. They do not undo a compare-and-set in flight."""
@@ -120,9 +122,7 @@ class Admin:
         self._cleanups: list[Callable[[], object]] = []
         """The cleanups of the request that is being started."""
 
-    def on_request(
-        self, verb: str, body: bytes, map: ShardMap | None, now_ns: int, respond: Callable[[Result], None]
-    ) -> None:
+    def on_request(self, verb: str, body: bytes, map: ShardMap | None, now_ns: int, respond: Respond) -> None:
         """Start a request. `respond` is called when it takes effect, is refused, or times out."""
         self._cleanups = []
         try:
@@ -165,7 +165,7 @@ class Admin:
                 continue
             for cleanup in item.cleanups:
                 cleanup()
-            item.respond(done)
+            item.respond(unshaped(done) if isinstance(done, Struct) else done)
 
     def next_ns(self) -> int:
         return min(self._pending[0].deadline_ns if self._pending else NEVER_NS, self._cuts.next_ns)
@@ -220,7 +220,7 @@ class Admin:
     def _move_shard(self, id: str, target: str, map: ShardMap) -> Check:
         named_shard(id, map)
 
-        def check(map: ShardMap) -> dict[str, Any] | None:
+        def check(map: ShardMap) -> Result | None:
             shard = named_shard(id, map)
             done = {"id": id, "group": shard.group, "to": target}
             return done if destination(shard) == target else None
@@ -242,7 +242,7 @@ class Admin:
             )
         self._want(self._view.requests.moves, group.id, (move[0], target.id))
 
-        def check(map: ShardMap) -> dict[str, Any] | None:
+        def check(map: ShardMap) -> Result | None:
             now = map.groups.get(group.id)
             if now is None or (now.move != move and now.member(target.id) is None):
                 return None
@@ -321,7 +321,7 @@ class Admin:
     def _want_drained(self, node: str, is_wanted: bool) -> Check:
         self._want(self._view.requests.drains, node, is_wanted)
 
-        def check(map: ShardMap) -> dict[str, Any] | None:
+        def check(map: ShardMap) -> Result | None:
             state = named_node(node, map).state  # raises if the node was removed
             is_draining = state in (NodeState.DRAINING, NodeState.DRAINED)
             return {"node": node, "state": str(state)} if is_draining is is_wanted else None
@@ -329,12 +329,11 @@ class Admin:
         return check
 
     def _rebalance(self, request: admin.RebalanceRequest, map: ShardMap) -> Check:
-        is_dry = request.dry_run
         # A waiting client repeats this request often and does not need the whole plan each time.
-        is_repeated = self._view.requests.rebalance and not is_dry
+        is_repeated = self._view.requests.rebalance and not request.dry_run
         plan = rebalance_plan(map, self._view, 1) if is_repeated else rebalance_plan(map, self._view)
-        if not is_dry:
-            self._view.requests.rebalance, self._view.work.balanced_version = bool(plan["steps"]), None
+        if not request.dry_run:
+            self._view.requests.rebalance, self._view.work.balanced_version = bool(plan.steps), None
         return lambda _: plan
 
     def _remove_node(self, request: admin.AboutNode, map: ShardMap) -> Check:
@@ -355,7 +354,7 @@ class Admin:
             raise MalformedRequest("the shard would have no keys: end must be greater than start")
         with_shard(new, map, self._view, str)  # raises if another shard has this id
 
-        def check(map: ShardMap) -> dict[str, Any] | None:
+        def check(map: ShardMap) -> Result | None:
             shard = map.shards[id]
             return _served(id, shard.group, lambda _: shard.state is ShardState.OK, map)
 
@@ -380,7 +379,7 @@ class Admin:
             deletion = Deletion(
                 f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, self._ask, group=id
             )
-        return self._delete("delete_shard", id, deletion, {"shard": id})
+        return self._delete("delete_shard", id, deletion, partial(DeletedShard, id))
 
     def _delete_keyspace(self, request: admin.DeleteKeyspaceRequest, map: ShardMap) -> Check:
         name = request.keyspace
@@ -390,15 +389,15 @@ class Admin:
         deletion = Deletion(
             f"keyspace {name}", lambda now: now.ordered(name), request.force, map, self._view, self._ask, name
         )
-        done = {"keyspace": name, "shards": [shard.id for shard in map.ordered(name)]}
+        done = partial(DeletedKeyspace, name, [shard.id for shard in map.ordered(name)])
         return self._delete("delete_keyspace", name, deletion, done)
 
-    def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Check:
+    def _delete(self, verb: str, about: str, deletion: Deletion, done: Callable[[int | None], Struct]) -> Check:
         return self._change(
             verb,
             about,
             lambda old, _view, nonce: deletion.change(old, nonce),
-            lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
+            lambda new: done(deletion.keys) if deletion.is_done(new) else None,
         )
 
     def _config(self, request: admin.ConfigRequest, map: ShardMap) -> Check:
@@ -412,7 +411,7 @@ class Admin:
                 return old
             return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
 
-        def check(new: ShardMap) -> dict[str, Any] | None:
+        def check(new: ShardMap) -> Result | None:
             is_done, cluster = change(new) is new, asdict(settings_of(new, self._knobs))
             if is_done and "groups" in given:
                 expedite_spare_groups(new, self._view)
@@ -442,7 +441,7 @@ class Admin:
         inherited = Keyspace(request.policy, factor, staging=staging, min_copies=copies)
         new = NewKeyspace(keyspace_settings(request, inherited, nodes), bounds, request.group)
 
-        def check(map: ShardMap) -> dict[str, Any] | None:
+        def check(map: ShardMap) -> Result | None:
             keyspace, shards = map.keyspaces[name], map.ordered(name)
             if not _is_like(map, name, new):
                 raise MalformedRequest(
@@ -451,7 +450,7 @@ class Admin:
                 )
             if any(shard.state is not ShardState.OK for shard in shards):
                 return None
-            return {"keyspace": name, **unshaped(keyspace.public()), "shards": [shard.id for shard in shards]}
+            return CreatedKeyspace(keyspace=name, **unshaped(keyspace.public()), shards=[shard.id for shard in shards])
 
         def exists(map: ShardMap) -> bool:
             return name in map.keyspaces and not map.keyspaces[name].is_deleted
@@ -460,11 +459,10 @@ class Admin:
         change = partial(with_staged if staging else with_keyspace, name, new)
         return self._change("create_keyspace", name, change, created)
 
-    def _reveal_keyspaces(self, request: admin.RevealRequest, map: ShardMap) -> Check:
-        del map
+    def _reveal_keyspaces(self, request: admin.RevealRequest, _map: ShardMap) -> Check:
         names = [*dict.fromkeys(request.keyspaces)]
 
-        def check(map: ShardMap) -> dict[str, Any] | None:
+        def check(map: ShardMap) -> Result | None:
             revealed = [revealed_as(name, map) for name in names]
             return {"keyspaces": revealed} if all(revealed) else None
 
@@ -488,8 +486,7 @@ class Admin:
         group = None if request.shard is UNSET else named_group(request.shard, map).id
         return lambda _: {"failovers": [unshaped(timeline) for timeline in self._operations.timelines(group)]}
 
-    def _list_operations(self, request: admin.OperationsRequest, map: ShardMap) -> Check:
-        del map
+    def _list_operations(self, request: admin.OperationsRequest, _map: ShardMap) -> Check:
         records = [record.fields() for record in self._operations.find(request.id)]
         return lambda _: {"operations": records}
 
@@ -513,8 +510,7 @@ class Admin:
 
         return self._change("recover", "", recovery.change, check)
 
-    def _restore(self, request: admin.AdminRequest, map: ShardMap) -> Check:
-        del request
+    def _restore(self, _request: admin.AdminRequest, map: ShardMap) -> Check:
         if not self._view.is_behind(map):
             raise MalformedRequest("there is nothing to restore: no node has seen a newer map")
         if self._view.has_several_clusters:
@@ -539,22 +535,21 @@ class Admin:
         if not request.finish:
             return partial(upgrade_status, view=self._view)
 
-        def check(new: ShardMap) -> dict[str, Any] | None:
+        def check(new: ShardMap) -> Result | None:
             status = upgrade_status(new, self._view)
-            is_done = has_heard_all(new, self._view) and new.format >= status["newest"]
-            return {**status, "former": map.format} if is_done else None
+            is_done = has_heard_all(new, self._view) and new.format >= status.newest
+            return structs.replace(status, former=map.format) if is_done else None
 
         return self._change("upgrade", "", _plain(with_newest_format, self._view), check)
 
-    def _check(self, request: admin.AdminRequest, map: ShardMap) -> Check:
-        del request, map
-        return lambda map: {
-            "map_version": map.map_version,
-            "is_behind": self._view.is_behind(map),
-            "recovered": {g.id: g.recovered for g in map.groups.values() if g.recovered},
+    def _check(self, _request: admin.AdminRequest, _map: ShardMap) -> Check:
+        def check(map: ShardMap) -> StoreCheck:
+            recovered = {group.id: group.recovered for group in map.groups.values() if group.recovered}
             # The lease is written all the time, so its failure is never outdated.
-            "store_failure": self._view.store_failures.get(lease.KEY),
-        }
+            failure = self._view.store_failures.get(lease.KEY)
+            return StoreCheck(map.map_version, self._view.is_behind(map), recovered, failure)
+
+        return check
 
 
 R = TypeVar("R", bound=admin.AdminRequest)
@@ -600,17 +595,17 @@ def _plain(change: Callable[..., ShardMap], *arguments: Any) -> Change:
     return lambda map, _view, _nonce: change(*arguments, map)
 
 
-def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:
+def _split_at(whole: Shard, at: bytes, map: ShardMap) -> Result | None:
     """Return both shards once the split is in the map. Raises PreconditionFailed."""
     left, new = map.shards.get(map.merged.get(whole.id, whole.id)), map.shard_at(whole.keyspace, at)
     if left is not None and new is not None and new.start == at:
-        return dict(zip(("shard", "new"), [unshaped(s) for s in map.public_shards([left, new])], strict=True))
+        return SplitShards(*map.public_shards([left, new]))
     if new is None or new.id != whole.id or new.state is ShardState.DELETED:
         raise PreconditionFailed(f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`")
     return None
 
 
-def _merged(left: str, right: str, map: ShardMap) -> dict[str, Any] | None:
+def _merged(left: str, right: str, map: ShardMap) -> Result | None:
     """Return the merged shard once the merge is in the map. Raises ShardUnknown."""
     if heir := map.shards.get(map.merged.get(right, "")):
         return {"shard": unshaped(map.public_shards([heir])[0])}
@@ -650,10 +645,10 @@ def _set_factor(keyspace: str, factor: int) -> str:
     return f"`bus-kv config set replication_factor {factor} --keyspace {keyspace}`"
 
 
-def _served(asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap) -> dict[str, Any] | None:
+def _served(asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap) -> Result | None:
     """Return the roles of a group once it is ACTIVE and satisfies `as_wanted`."""
     group = map.groups.get(id)
     if group is None or group.state is not GroupState.ACTIVE or not as_wanted(group):
         return None
     public = public_group(group)
-    return unshaped(ServedGroup(asked, id, public.epoch, public.primary, public.members, public.learners))
+    return ServedGroup(asked, id, public.epoch, public.primary, public.members, public.learners)

@@ -9,10 +9,11 @@ from __future__ import annotations
 from copy import deepcopy
 from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.loads import Load, Loads
 from bus_kv.errors import ShardUnavailable
+from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.ranges import PREFIX_BYTES
@@ -275,11 +276,8 @@ def _bytes_of(map: ShardMap) -> int:
 # ---- forecasts for the verb rebalance ----
 
 
-def rebalance_plan(map: ShardMap, view: ClusterView, steps_max: int = STEPS_MAX) -> dict[str, Any]:
-    """Return the expected steps, those in progress first. Each has the `bytes` moved and the bytes `copied`.
-
-    Raises ShardUnavailable while members are missing, because nothing moves then.
-    """
+def rebalance_plan(map: ShardMap, view: ClusterView, steps_max: int = STEPS_MAX) -> RebalancePlan:
+    """Return the expected steps. Raises ShardUnavailable while members are missing, because nothing moves then."""
     forecast = Forecast(map, view)
     if not is_healthy(forecast.map, forecast.view):
         raise ShardUnavailable("groups are moved only while all their members are up: see `bus-kv status`")
@@ -290,8 +288,8 @@ def rebalance_plan(map: ShardMap, view: ClusterView, steps_max: int = STEPS_MAX)
             forecast.take(step)
         if isinstance(steps[0], AwaitSizes):
             break
-    sums = {name: sum([step[name] for step in forecast.steps]) for name in ("bytes", "copied")}
-    return {"steps": forecast.steps, **sums, **({"more": True} if steps else {})}
+    taken = forecast.steps
+    return RebalancePlan(taken, sum([s.bytes for s in taken]), sum([s.copied for s in taken]), more=bool(steps))
 
 
 class _ForecastLoads(Loads):
@@ -325,7 +323,7 @@ class Forecast:
         self._loads = _ForecastLoads(view.loads, map)
         requests, work = replace(view.requests, rebalance=True), replace(view.work, delays=deepcopy(view.work.delays))
         self.view = replace(view, on_probation=set(), loads=self._loads, requests=requests, work=work)
-        self.steps: list[dict[str, Any]] = []
+        self.steps: list[RebalanceStep] = []
         self.work = 0
         kept = {id: s for id, s in map.shards.items() if s.state is not ShardState.DELETED}
         served = {s.id: _in_group(s, s.group) for s in map.changing if s.id in kept}
@@ -346,7 +344,7 @@ class Forecast:
             case MoveReplica(id, source, target):
                 self._finish(replace(self.map.groups[id], move=(source, target)))
             case Lead(id, node):
-                self._add("primary", (self.map.groups[id].primary, node), group=id)
+                self.steps.append(RebalanceStep("primary", self.map.groups[id].primary, node, group=id))
                 self._put(replace(self.map.groups[id], primary=node))
             case MoveShards():
                 self._move_shards(step)
@@ -354,11 +352,7 @@ class Forecast:
             case Split(id, by_load):
                 self._split(self.map.shards[id], by_load)
             case AwaitSizes(id):
-                self._add("count", group=id)
-
-    def _add(self, kind: str, route: tuple[object, ...] = (), **fields: object) -> None:
-        ends = dict(zip(("from", "to"), route, strict=False))
-        self.steps.append({"kind": kind, **ends, "bytes": 0, "copied": 0, **fields})
+                self.steps.append(RebalanceStep("count", group=id))
 
     def _put(self, group: Group) -> None:
         self.map = replace(self.map, groups={**self.map.groups, group.id: group})
@@ -374,7 +368,7 @@ class Forecast:
         members, primary = (*group.members, *group.learners), group.primary
         if group.move is not None and group.move[1] in self.map.nodes:
             (source, target), size = group.move, self._bytes(group.id)
-            self._add("replica", group.move, group=group.id, bytes=size, copied=size)
+            self.steps.append(RebalanceStep("replica", source, target, size, size, group=group.id))
             new = Member(target, self.map.nodes[target].incarnation)
             members = (*(m for m in members if m.node not in group.move), new)
             primary = target if primary == source else primary
@@ -386,16 +380,10 @@ class Forecast:
         if step.taker not in self.map.groups:
             self.map = with_step(step, self.map, self.view, str)
             self._finish(self.map.groups[step.taker])
-            self._add("group", group=step.taker, members=[m.node for m in giver.members])
+            self.steps.append(RebalanceStep("group", group=step.taker, members=[m.node for m in giver.members]))
         size, new = loads.sum_of(ids).bytes, nodes_of(self.map.groups[step.taker]) - nodes_of(giver)
-        self._add(
-            "shards",
-            (giver.id, step.taker),
-            shards=[*ids[:NAMED_MAX]],
-            count=len(ids),
-            bytes=size,
-            copied=size * len(new),
-        )
+        named, copied = [*ids[:NAMED_MAX]], size * len(new)
+        self.steps.append(RebalanceStep("shards", giver.id, step.taker, size, copied, shards=named, count=len(ids)))
         self._put_shards([_in_group(self.map.shards[id], step.taker) for id in ids])
         for id in (giver.id, step.taker):
             loads.groups[id] = loads.sum_of([shard.id for shard in self.map.shards_of(id)])
@@ -406,7 +394,7 @@ class Forecast:
 
     def _split(self, shard: Shard, by_load: bool) -> None:
         """Split into equal halves. The key is unknown, so both keep the bounds; planners need only their order."""
-        self._add("split", shard=shard.id)
+        self.steps.append(RebalanceStep("split", shard=shard.id))
         (name, number), whole = next_name(shard.keyspace, self.map), self._loads.shards[shard.id]
         rate = whole.operations_s and whole.operations_s / 2
         half = self._loads.shards[name] = Load(whole.keys // 2, whole.bytes // 2, rate)
@@ -424,8 +412,10 @@ class Forecast:
         for id, group in sorted(self.map.groups.items()):
             members = self._members(group)
             if more := len(members) - len(group.members):
-                route, size = (len(group.members), len(members)), self._bytes(id) * (more > 0)
-                self._add("factor", route, group=id, bytes=size, copied=size * more)
+                size = self._bytes(id) * (more > 0)
+                self.steps.append(
+                    RebalanceStep("factor", len(group.members), len(members), size, size * more, group=id)
+                )
                 self._put(replace(group, members=members))
 
     def _members(self, group: Group) -> tuple[Member, ...]:

@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 from msgspec import Struct
 
 from bus_kv.errors import MalformedRequest, PreconditionFailed
+from bus_kv.protocol.admin_replies import UpgradeStatus
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicNode, PublicShard
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.status import ClusterStats, GroupStats, ShardStats
@@ -163,13 +165,13 @@ async def _failover(cluster: _Cluster, asked: Operation) -> Plan:
 
 
 async def _upgrade(cluster: _Cluster, _asked: Operation) -> Plan:
-    status = await cluster.console.db.admin("upgrade", {})
+    status = shaped(await cluster.console.db.admin("upgrade", {}), UpgradeStatus)
     summary = summary_of(status)
     if summary.is_mixed or not summary.advice:
         raise PreconditionFailed(f"{summary.found}: {summary.advice or 'there is nothing to finish'}")
     steps = [
-        f"Now {summary.found}: {ids_text([process['id'] for process in status['processes']])}.",
-        f"The cluster switches to format {status['newest']}.",
+        f"Now {summary.found}: {ids_text([process.id for process in status.processes])}.",
+        f"The cluster switches to format {status.newest}.",
     ]
     effect = "Requests continue. Afterwards no process can go back to the previous release."
     execute = cluster.admin("upgrade", finish=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.watch import BEGINNING, Cursor
@@ -13,10 +13,8 @@ from bus_kv.tools.backup.state import chains
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
+    from bus_kv.protocol.admin_replies import KeyspaceAtCut
     from bus_kv.tools.backup.folder import Folder, Manifest, Saved
-
-    AtCut = Mapping[str, Mapping[str, Any]]
-    """The field `keyspaces` of a reply to `cut`."""
 
 CHAIN_BACKUPS_MAX = 1000
 CHAIN_BYTES_MIN = 16 << 20
@@ -25,7 +23,7 @@ ABANDONED_AFTER_S = 24 * 3600
 """Age after which the files of a run without a manifest are deleted. A younger run may still be working."""
 
 
-def objection(previous: Manifest, now: AtCut, wanted: Collection[str], is_forced: bool) -> str:
+def objection(previous: Manifest, now: Mapping[str, KeyspaceAtCut], wanted: Collection[str], is_forced: bool) -> str:
     """Return why a backup of the `wanted` keyspaces must not follow `previous`, or "" (B7)."""
     common = sorted(previous.keyspaces.keys() & now.keys())
     if omitted := [name for name in common if name not in wanted]:
@@ -34,17 +32,17 @@ def objection(previous: Manifest, now: AtCut, wanted: Collection[str], is_forced
         return ""
     advice = "if data is lost, run `bus-kv restore FOLDER --replace{}`; otherwise pass --full once"
     same = [name for name in common if _is_same(previous.keyspaces[name], now[name])]
-    is_restored = len(common) == len(previous.keyspaces) and any(now[n]["restored"] for n in common)
+    is_restored = len(common) == len(previous.keyspaces) and any(now[n].restored for n in common)
     if not (same or is_restored):
         return f"the last one is of another cluster: {advice.format('')}, or use another folder"
     for name in same:
-        if _owned(previous.keyspaces[name].cursor) - _owned(now[name]["cursor"]):
+        if _owned(previous.keyspaces[name].cursor) - _owned(now[name].cursor):
             return f"keyspace {name} has lost a shard since the last one: {advice.format(f' --keyspace {name}')}"
     return ""
 
 
-def _is_same(saved: Saved, now: Mapping[str, Any]) -> bool:
-    return Cursor.decode(saved.cursor).identity == Cursor.decode(now["cursor"]).identity
+def _is_same(saved: Saved, now: KeyspaceAtCut) -> bool:
+    return Cursor.decode(saved.cursor).identity == Cursor.decode(now.cursor).identity
 
 
 def _owned(cursor: str) -> Ranges:
@@ -52,7 +50,9 @@ def _owned(cursor: str) -> Ranges:
     return Ranges.of([(start, end) for start, end, point in segments if point != BEGINNING])
 
 
-def usable_chains(folder: Folder, previous: Manifest, now: AtCut, note: Callable[[str], None]) -> dict[str, Saved]:
+def usable_chains(
+    folder: Folder, previous: Manifest, now: Mapping[str, KeyspaceAtCut], note: Callable[[str], None]
+) -> dict[str, Saved]:
     """Return the keyspaces of `previous` whose chains an incremental backup should continue."""
     usable = {
         name: saved

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 import bus_kv
 from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, UnknownVerb
 from bus_kv.knobs import SCAN_LIMIT_MAX
+from bus_kv.protocol.admin_replies import TakenCut
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
 from bus_kv.tools.backup.export import export
@@ -73,7 +75,7 @@ class Backup:
         self._wanted: Collection[str] = ()
         self._is_forced = False
         self._previous: Manifest | None = None
-        self._cut: dict[str, Any] = {}
+        self._cut = TakenCut(0, 0, {})
         """The newest reply to `cut`."""
         self._streams: dict[str, _KeyspaceProgress] = {}
         self._restarts = Counter[str]()
@@ -85,7 +87,7 @@ class Backup:
         await self._take_cut()
         if self._previous is not None and not full:
             chains = await asyncio.to_thread(
-                usable_chains, self._folder, self._previous, self._cut["keyspaces"], self._note
+                usable_chains, self._folder, self._previous, self._cut.keyspaces, self._note
             )
             for name in chains.keys() & self._streams.keys():
                 self._streams[name].cursor = chains[name].cursor
@@ -102,7 +104,7 @@ class Backup:
             with suppress(BackupError):
                 await asyncio.to_thread(self._folder.delete_run, self._run)
             raise
-        time_ms = min(self._cut["time"], round(time.time() * 1000) + AHEAD_MS_MAX)
+        time_ms = min(self._cut.time, round(time.time() * 1000) + AHEAD_MS_MAX)
         if self._previous is not None:
             time_ms = max(time_ms, time_of(self._previous.id) + 1)  # a clock may go back
         id = backup_id(time_ms, self._run)
@@ -117,7 +119,7 @@ class Backup:
         deadline_s, is_reported = time.monotonic() + CUT_PATIENCE_S, False
         while True:
             try:
-                self._cut = await self._db.admin("cut", {})
+                self._cut = shaped(await self._db.admin("cut", {}), TakenCut)
                 break
             except UnknownVerb:
                 advice = "upgrade all nodes and coordinators, or use `bus-kv dump`"
@@ -130,7 +132,7 @@ class Backup:
                 is_reported = True
             await asyncio.sleep(0.5)
 
-        existing = self._cut["keyspaces"]
+        existing = self._cut.keyspaces
         names = self._wanted or existing
         if unknown := [name for name in names if name not in existing]:
             advice = "see `bus-kv keyspaces list`"
@@ -140,7 +142,7 @@ class Backup:
         for name in self._streams.keys() - names:
             await self._discard(name)
         for name in names:
-            stream = _KeyspaceProgress(name, existing[name]["cursor"], None, self._cut["recovered"])
+            stream = _KeyspaceProgress(name, existing[name].cursor, None, self._cut.recovered)
             self._streams.setdefault(name, stream)
 
     async def _read_all(self) -> bool:
@@ -172,10 +174,10 @@ class Backup:
         stream.is_scanned = True
 
     async def _read_changes(self, stream: _KeyspaceProgress) -> None:
-        name, text = stream.keyspace, self._cut["keyspaces"][stream.keyspace]["cursor"]
+        name, text = stream.keyspace, self._cut.keyspaces[stream.keyspace].cursor
         end, pause_s = Cursor.decode(text), 0.0
         policy = keyspace_in(end.prefix)[1]
-        if stream.is_scanned and stream.recovered != self._cut["recovered"]:
+        if stream.is_scanned and stream.recovered != self._cut.recovered:
             raise CursorTooOld("a forced recovery may have lost values that were read")
 
         def is_inside(change: Change) -> bool:
@@ -220,18 +222,18 @@ class Backup:
             await asyncio.to_thread(self._folder.delete_file, file.path)
 
     def _saved(self, id: str, stream: _KeyspaceProgress) -> Saved:
-        at_cut, size = self._cut["keyspaces"][stream.keyspace], sum(f.bytes for f in stream.files)
+        at_cut, size = self._cut.keyspaces[stream.keyspace], sum(f.bytes for f in stream.files)
         previous, base, chain = None, id, Chain(1, size, 0)
         if stream.continues and self._previous:
             previous, base, old = self._previous.id, stream.continues.base, stream.continues.chain
             chain = Chain(old.backups + 1, old.full_bytes, old.change_bytes + size)
         return Saved(
-            at_cut["policy"],
-            at_cut["replication_factor"],
-            at_cut["consistency"],
-            at_cut["shards"],
-            at_cut["split_at"],
-            at_cut["cursor"],
+            at_cut.policy,
+            at_cut.replication_factor,
+            at_cut.consistency,
+            at_cut.shards,
+            at_cut.split_at,
+            at_cut.cursor,
             stream.files,
             previous,
             base,

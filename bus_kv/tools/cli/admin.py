@@ -13,6 +13,7 @@ from bus_kv.client.admin import drained, merge, move, rebalance
 from bus_kv.errors import KeyspaceUnknown, ShardUnknown
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import KeyspaceSettings
+from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep, SplitShards, StepKind
 from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.public_map import DeletedKeyspace, DeletedShard, PublicMap, ServedGroup
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
@@ -189,7 +190,7 @@ Force = Annotated[bool, typer.Option("--force", help="delete even if it contains
 InGroup = Annotated[str | None, typer.Option(metavar="ID", help="group to use, created if it does not exist")]
 
 
-_STEPS = {
+_STEPS: dict[StepKind, str] = {
     "split": "split shard {shard}",
     "group": "create group {group} on {ids}",
     "shards": "move {ids} from group {from} to {to}",
@@ -240,15 +241,14 @@ async def shards_split(
     - `bus-kv shards split s1 --at m`
     """
 
-    async def work(db: Client) -> tuple[dict[str, Any], str]:
-        reply = await db.admin("split", {"shard": shard} | ({} if at is None else {"at": at}))
-        return reply, (await _settings(db, reply["new"]["keyspace"]))["policy"]
+    async def work(db: Client) -> tuple[SplitShards, str]:
+        reply = shaped(await db.admin("split", {"shard": shard} | ({} if at is None else {"at": at})), SplitShards)
+        return reply, (await _settings(db, reply.new.keyspace))["policy"]
 
     reply, policy = await call.with_client(work)
     call.out.document(reply)
-    new = reply["new"]
-    first = f"{'hash ' if policy == 'hash' else ''}{bound_text(new['start'], policy)!r}"
-    call.out.line(f"split {shard}: the new shard {new['id']} starts at {first}")
+    first = f"{'hash ' if policy == 'hash' else ''}{bound_text(reply.new.start, policy)!r}"
+    call.out.line(f"split {shard}: the new shard {reply.new.id} starts at {first}")
 
 
 async def shards_move(
@@ -385,23 +385,23 @@ async def shards_rebalance(
     if waits:
         moves = await call.with_client(lambda db: watched(call, db, rebalance(db)))
     else:
-        moves = await call.admin("rebalance", {"dry_run": dry_run})
+        moves = shaped(await call.admin("rebalance", {"dry_run": dry_run}), RebalancePlan)
     call.out.document(moves)
-    if not moves["steps"]:
+    if not moves.steps:
         call.out.line("the cluster is balanced: nothing to move")
     else:
-        steps = moves["steps"]
-        rows = [[i, _step_text(step), step["bytes"], step["copied"]] for i, step in enumerate(steps, 1)]
+        steps = moves.steps
+        rows = [[i, _step_text(step), step.bytes, step.copied] for i, step in enumerate(steps, 1)]
         call.out.table(["step", "action", "bytes", "copied"], rows)
         state = "done" if waits else "started: see bus-kv operations list"
         call.out.line(
-            f"{len(steps)} step(s), {moves['copied']:,} bytes to copy; {'nothing was changed' if dry_run else state}"
+            f"{len(steps)} step(s), {moves.copied:,} bytes to copy; {'nothing was changed' if dry_run else state}"
         )
 
 
-def _step_text(step: dict[str, Any]) -> str:
-    ids = ids_text(step.get("shards") or step.get("members", []), step.get("count"))
-    return _STEPS[step["kind"]].format(ids=ids, **step)
+def _step_text(step: RebalanceStep) -> str:
+    ids = ids_text(step.shards or step.members or [], step.count or None)
+    return _STEPS[step.kind].format(ids=ids, **unshaped(step))
 
 
 # ---- keyspaces ----

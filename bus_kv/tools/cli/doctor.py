@@ -5,12 +5,21 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
+from bus_kv.protocol.admin_replies import (
+    LogEnd,
+    RecoveryPlan,
+    RecoveryResult,
+    RemainingReplica,
+    StoreCheck,
+    UpgradeStatus,
+)
+from bus_kv.protocol.codec import shaped
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.tools.cli.output import ids_text, time_text
@@ -117,8 +126,8 @@ def _nodes(stats: ClusterStats) -> Finding:
 async def _coordinator(db: Client) -> list[Finding]:
     try:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
-            reply = await db.admin("check", {})
-            releases = await _releases(db) if not reply["is_behind"] else []
+            reply = shaped(await db.admin("check", {}), StoreCheck)
+            releases = await _releases(db) if not reply.is_behind else []
     except (NoCoordinator, OutcomeUnknown, TimeoutError):
         advice = "run bus-kv serve coordinator; if one is running, check JetStream"
         found = "none is active: reads and writes continue, but failover does not work"
@@ -127,20 +136,20 @@ async def _coordinator(db: Client) -> list[Finding]:
         advice = "check again shortly" if error.retriable else "connect as the operator user"
         return [Finding("coordinator", False, error.message, advice)]
     active = Finding("coordinator", True, "one is active")
-    version = f"version {reply['map_version']}"
-    if failure := reply.get("store_failure"):
+    version = f"version {reply.map_version}"
+    if failure := reply.store_failure:
         advice = "check JetStream and the quota of its account"
         found = f"the store fails, so failover does not work: {failure}"
         return [active, Finding("map", False, found, advice)]
-    if not reply["is_behind"]:
-        return [active, Finding("map", True, version), *releases, *_recovered(reply["recovered"])]
+    if not reply.is_behind:
+        return [active, Finding("map", True, version), *releases, *_recovered(reply.recovered)]
     found = f"the store has {version}, but nodes have a newer one"
     return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
 
 
 async def _releases(db: Client) -> list[Finding]:
     try:
-        is_mixed, found, advice = summary_of(await db.admin("upgrade", {}))
+        is_mixed, found, advice = summary_of(shaped(await db.admin("upgrade", {}), UpgradeStatus))
     except ShardUnavailable:
         return []  # there is no map yet
     return [Finding("releases", not is_mixed, found, advice)]
@@ -161,23 +170,23 @@ async def _serving(db: Client, health: Health, map: PublicMap) -> Finding:
     found = "; ".join(health.reasons)
     try:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
-            plan = await db.admin("recover", {})
+            plan = shaped(await db.admin("recover", {}), RecoveryPlan)
     except (BusKVError, TimeoutError):
         return Finding("service", False, found, "check again shortly")
-    if not plan["lost"] and health.below_floor:
+    if not plan.lost and health.below_floor:
         return Finding("service", False, found, _REACH_FLOOR)
-    if not plan["lost"]:
+    if not plan.lost:
         return Finding("service", False, found, "the cluster is recovering: check again shortly")
-    steps = ["`bus-kv recover`"] if any(group["copies"] for group in plan["groups"]) else []
+    steps = ["`bus-kv recover`"] if any(group.copies for group in plan.groups) else []
     steps += _steps_to_restore(plan, map)
-    names = ", ".join([*plan["lost"], *plan.get("unasked", ())])
+    names = ", ".join([*plan.lost, *plan.unasked])
     advice = f"start {names} with the existing data; if it is permanently lost, run "
     return Finding("service", False, found, advice + ", then ".join(steps))
 
 
-def _steps_to_restore(plan: dict[str, Any], map: PublicMap) -> list[str]:
+def _steps_to_restore(plan: RecoveryPlan, map: PublicMap) -> list[str]:
     """Return the commands that bring back the groups of which no replica is left. They spare other keyspaces."""
-    gone = [group["group"] for group in plan["groups"] if group["lost"] and not group["copies"]]
+    gone = [group.group for group in plan.groups if group.lost and not group.copies]
     keyspaces = {shard.keyspace for shard in map.shards if shard.group in gone}
     options = "".join([f" --keyspace {name}" for name in sorted(keyspaces - map.staged.keys())])
     restore = [f"`bus-kv restore FOLDER --replace{options}`"] if options else []
@@ -279,16 +288,16 @@ async def recover(
     if (plan is None) != (lost is None):
         raise UsageError("use --plan together with --lost, as bus-kv recover prints them")
     if plan is None or lost is None:
-        found = await call.admin("recover", {})
+        found = shaped(await call.admin("recover", {}), RecoveryPlan)
         if call.out.as_json:
             call.out.document(found)
             return
-        if not found["groups"]:
+        if not found.groups:
             call.out.line("nothing to recover: no group is blocked by a lost disk")
             return
-        plan, names = found["plan"], found["lost"]
+        plan, names = found.plan, found.lost
         _print_plan(call, found, await call.with_client(lambda db: db.map()))
-        if not any(group["copies"] for group in found["groups"]):
+        if not any(group.copies for group in found.groups):
             raise CommandFailed("PRECONDITION_FAILED", "no group can be recovered; nothing was changed")
         call.out.line("To recover the groups that have a replica in a script, use:")
         call.out.line(f"bus-kv recover --plan {plan} --lost {','.join(names)}")
@@ -296,32 +305,26 @@ async def recover(
             raise CommandFailed("NOT_CONFIRMED", "nothing was changed")
     else:
         names = lost.split(",")
-    reply = await call.admin("recover", {"plan": plan, "lost": names})
+    reply = shaped(await call.admin("recover", {"plan": plan, "lost": names}), RecoveryResult)
     call.out.document(reply)
-    for group in reply["recovered"]:
-        epoch, seq = group["last"]
-        call.out.line(f"recovered group {group['group']} from node {group['node']} at ({epoch}, {seq})")
+    for group in reply.recovered:
+        epoch, seq = group.last
+        call.out.line(f"recovered group {group.group} from node {group.node} at ({epoch}, {seq})")
     call.out.line("requests at quorum wait until a majority has a copy again: see bus-kv status")
-    if reply["left"]:
-        call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
+    if reply.left:
+        call.out.line(f"not recovered: {', '.join(reply.left)}; run bus-kv recover again")
 
 
-def _print_plan(call: Call, found: dict[str, Any], map: PublicMap) -> None:
+def _print_plan(call: Call, found: RecoveryPlan, map: PublicMap) -> None:
     rows = [
-        [
-            s["group"],
-            ids_text(s["shards"]),
-            *_best(s["copies"]),
-            _missing(s["heard"], s["missing"]),
-            ", ".join(s["lost"]),
-        ]
-        for s in found["groups"]
+        [s.group, ids_text(s.shards), *_best(s.copies), _missing(s.heard, s.missing), ", ".join(s.lost)]
+        for s in found.groups
     ]
     columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
     call.out.table(columns, rows)
     call.out.line()
     call.out.line("If one of these disks still exists, start its node instead.")
-    if unasked := found.get("unasked"):
+    if unasked := found.unasked:
         call.out.line(f"Nodes that are down may have a better replica: start {', '.join(unasked)} first.")
     if steps := _steps_to_restore(found, map):
         call.out.line(
@@ -331,17 +334,17 @@ def _print_plan(call: Call, found: dict[str, Any], map: PublicMap) -> None:
             call.out.line(step.strip("`"))
 
 
-def _best(copies: Sequence[dict[str, Any]]) -> list[str]:
+def _best(copies: Sequence[RemainingReplica]) -> list[str]:
     if not copies:
         return ["none usable", "-", "-"]
     best = copies[0]
-    caveat = "" if best["is_whole"] else " (may lack keys that were overwritten later)"
-    epoch, seq = best["last"]
-    return [best["node"] + caveat, f"({epoch}, {seq})", time_text(best["time_ms"])]
+    caveat = "" if best.is_whole else " (may lack keys that were overwritten later)"
+    epoch, seq = best.last
+    return [best.node + caveat, f"({epoch}, {seq})", time_text(best.time_ms)]
 
 
-def _missing(heard: dict[str, Any] | None, count: int | None) -> str:
+def _missing(heard: LogEnd | None, count: int | None) -> str:
     if heard is None or count is None:
         return "unknown"
-    when = f"{time_text(heard['time_ms'])}, when {heard['node']} last reported"
+    when = f"{time_text(heard.time_ms)}, when {heard.node} last reported"
     return f"{count:,} operations up to {when}" if count else f"nothing up to {when}"

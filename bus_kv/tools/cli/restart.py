@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from bus_kv.client.admin import why_not_ready
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest
+from bus_kv.protocol.admin_replies import UpgradeStatus
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.shard_map import majority
 from bus_kv.protocol.status import Health
@@ -75,11 +76,6 @@ async def until_ready(call: Call, timeout_s: float, node: str | None = None, coo
     raise CommandFailed("NOT_READY", f"{found_text}; do not stop another process, and run bus-kv doctor")
 
 
-def coordinators_in(status: dict[str, Any]) -> list[str]:
-    """Return the ids of the coordinators in a reply to the admin verb `upgrade`."""
-    return [p["id"] for p in status["processes"] if p["role"] == "coordinator"]
-
-
 def _warnings(map: PublicMap) -> Iterator[str]:
     """Yield what stopping a node interrupts although all nodes are ready."""
     if lone := [f"{g.id} on {g.primary}" for g in map.groups if len(g.members) == 1]:
@@ -102,7 +98,7 @@ async def _reasons(db: Client, only: str | None, coordinators: int) -> list[str]
             await db.admin("check", {})
             map = await db.map()
             if coordinators > 1 and map.nodes:
-                running = coordinators_in(await db.admin("upgrade", {}))
+                running = shaped(await db.admin("upgrade", {}), UpgradeStatus).coordinators
                 if len(running) < coordinators:
                     count = f"{len(running)} of {coordinators}"
                     return [f"{count} coordinators are running (see --coordinators): {ids_text(running)}"]

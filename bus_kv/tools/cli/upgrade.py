@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 import typer
 
+from bus_kv.protocol.admin_replies import UpgradeStatus
+from bus_kv.protocol.codec import shaped
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.output import ids_text
-from bus_kv.tools.cli.restart import coordinators_in, until_ready
+from bus_kv.tools.cli.restart import until_ready
 
 
 class Summary(NamedTuple):
@@ -17,18 +19,18 @@ class Summary(NamedTuple):
     advice: str | None
 
 
-def summary_of(status: dict[str, Any]) -> Summary:
+def summary_of(status: UpgradeStatus) -> Summary:
     """Describe the reply to the admin verb `upgrade`, and say what to do next."""
     ids: dict[tuple[str, int], list[str]] = {}
-    for process in status["processes"]:
-        ids.setdefault((process["release"], process["formats"][1]), []).append(process["id"])
-    format = f"the cluster writes format {status['format']}"
+    for process in status.processes:
+        ids.setdefault((process.release, process.formats[1]), []).append(process.id)
+    format = f"the cluster writes format {status.format}"
     if len(ids) > 1:
         mixed = "; ".join([f"{key[0]} on {ids_text(own)}" for key, own in sorted(ids.items())])
         advice = "replace the processes one by one until all run one release"
         return Summary(True, f"mixed releases: {mixed}; {format}", advice)
     [(release, newest)] = ids
-    if newest > status["format"]:
+    if newest > status.format:
         advice = "run bus-kv upgrade finish; after that you cannot go back to the previous release"
         return Summary(False, f"all run {release}, but {format}", advice)
     return Summary(False, f"all run {release}; {format}", None)
@@ -52,16 +54,13 @@ async def upgrade_status(
     """
     if wait:
         await until_ready(call, wait, coordinators=coordinators)
-    status = await call.admin("upgrade", {})
+    status = shaped(await call.admin("upgrade", {}), UpgradeStatus)
     call.out.document(status)
-    rows = [
-        [p["role"], p["id"], p["state"], p["release"], ", ".join(map(str, sorted({*p["formats"]})))]
-        for p in status["processes"]
-    ]
+    rows = [[p.role, p.id, p.state, p.release, ", ".join(map(str, sorted({*p.formats})))] for p in status.processes]
     call.out.table(["role", "id", "state", "release", "formats"], rows)
     summary = summary_of(status)
     call.out.line(summary.found)
-    if (running := len(coordinators_in(status))) < coordinators:
+    if (running := len(status.coordinators)) < coordinators:
         call.out.line(
             f"only {running} of {coordinators} coordinators are listed: start the others before you "
             f"continue, or pass --coordinators {running} if there are no others"
@@ -78,7 +77,7 @@ async def upgrade_finish(call: Call) -> None:
 
     - `bus-kv upgrade finish`
     """
-    status = await call.admin("upgrade", {"finish": True})
+    status = shaped(await call.admin("upgrade", {"finish": True}), UpgradeStatus)
     call.out.document(status)
-    what = "finished" if status["format"] > status["former"] else "nothing to finish"
+    what = "finished" if status.format > status.former else "nothing to finish"
     call.out.line(f"{what}: {summary_of(status).found}")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import Group, Keyspace, Member, NodeState, ShardMap, stored_map, to_document
@@ -52,7 +52,7 @@ def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
 
 def planned(map: ShardMap, view: ClusterView) -> dict[str, Any]:
     """Return the whole plan, and its steps by kind."""
-    plan = balancer.rebalance_plan(map, view)
+    plan = unshaped(balancer.rebalance_plan(map, view))
     assert "more" not in plan
     kinds = {"replicas": "replica", "primaries": "primary"}
     return plan | {name: [s for s in plan["steps"] if s["kind"] == kind] for name, kind in kinds.items()}

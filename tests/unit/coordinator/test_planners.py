@@ -8,6 +8,7 @@ import pytest
 
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.admin import AdminRequest, CreateKeyspaceRequest, MoveRequest
+from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.messages.shards import Middle
 from bus_kv.protocol.shard_map import Keyspace, NodeState
 from coordinator.balance.balancer import rebalance_plan
@@ -33,7 +34,7 @@ def grown(nodes: int, size: int = 10) -> World:
 def plan_of(world: World) -> dict[str, Any]:
     world.beat()
     world.beat()
-    return rebalance_plan(world.map, world.view)
+    return unshaped(rebalance_plan(world.map, world.view))
 
 
 # ---- nodes join ----

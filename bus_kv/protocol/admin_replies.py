@@ -1,0 +1,139 @@
+"""The replies to admin verbs that public_map.py lacks. Fields are in wire order, and those that are UNSET absent."""
+
+from typing import Literal
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from bus_kv.protocol.public_map import PublicShard
+
+StepKind = Literal["split", "group", "shards", "replica", "primary", "factor", "count"]
+
+
+class SplitShards(Struct):
+    shard: PublicShard
+    new: PublicShard
+
+
+class RebalanceStep(Struct):
+    """`source` and `target` are groups for "shards", numbers of members for "factor", and otherwise nodes."""
+
+    kind: StepKind
+    source: str | int | UnsetType = field(default=UNSET, name="from")
+    target: str | int | UnsetType = field(default=UNSET, name="to")
+    bytes: int = 0
+    """The data that changes its group or node. `copied` is what travels between nodes."""
+    copied: int = 0
+    group: str | UnsetType = UNSET
+    members: list[str] | UnsetType = UNSET
+    shard: str | UnsetType = UNSET
+    shards: list[str] | UnsetType = UNSET
+    """The first few of the `count` shards that move."""
+    count: int | UnsetType = UNSET
+
+
+class RebalancePlan(Struct, omit_defaults=True):
+    """The expected steps, those in progress first, and their sums. `more` says that others may follow."""
+
+    steps: list[RebalanceStep]
+    bytes: int
+    copied: int
+    more: bool = False
+
+
+class StoreCheck(Struct):
+    """The reply to `check`. The store `is_behind` if nodes remember a newer map."""
+
+    map_version: int
+    is_behind: bool
+    recovered: dict[str, int]
+    """Group -> the epoch of its last forced recovery."""
+    store_failure: str | None = None
+
+
+class ProcessRelease(Struct):
+    role: Literal["node", "coordinator"]
+    id: str
+    state: str
+    release: str
+    formats: tuple[int, int]
+
+
+class UpgradeStatus(Struct, omit_defaults=True):
+    """The cluster's format, the newest that any process knows and, after `finish`, the former one."""
+
+    format: int
+    newest: int
+    processes: list[ProcessRelease]
+    former: int = 0
+
+    @property
+    def coordinators(self) -> list[str]:
+        return [process.id for process in self.processes if process.role == "coordinator"]
+
+
+class KeyspaceAtCut(Struct, kw_only=True, omit_defaults=True):
+    policy: Literal["range", "hash"]
+    replication_factor: int
+    consistency: Literal["one", "quorum", "all"]
+    min_copies: int | None = None
+    shards: int
+    split_at: list[bytes]
+    """The bounds that an operator has set."""
+    restored: bool
+    cursor: str
+    """The cut, as the cursor of a watch."""
+
+
+class TakenCut(Struct):
+    """`time` is in milliseconds. `recovered` is the epoch of the cluster's last forced recovery."""
+
+    time: int
+    recovered: int
+    keyspaces: dict[str, KeyspaceAtCut]
+
+
+class LogEnd(Struct):
+    node: str
+    last: tuple[int, int]
+    time_ms: int
+
+
+class RemainingReplica(LogEnd):
+    is_whole: bool
+    """False if it may lack keys that were overwritten later."""
+
+
+class StoppedGroup(Struct):
+    """`copies` has the best replica first. `lost` are the nodes whose disks a recovery gives up."""
+
+    group: str
+    epoch: int
+    copies: list[RemainingReplica]
+    lost: list[str]
+    heard: LogEnd | None
+    """The greatest log end that a lost disk has reported. The best replica lacks `missing` operations of it."""
+    missing: int | None
+    shards: list[str]
+
+
+class RecoveryPlan(Struct, kw_only=True):
+    """`plan` is an id, or None if no group has stopped. `unasked` nodes are down and may have a better replica."""
+
+    plan: str | None
+    lost: list[str]
+    unasked: list[str] = []
+    groups: list[StoppedGroup]
+
+
+class RecoveredGroup(Struct):
+    group: str
+    epoch: int
+    node: str
+    last: tuple[int, int]
+
+
+class RecoveryResult(Struct):
+    """`left` are the groups of the plan that have no usable replica."""
+
+    recovered: list[RecoveredGroup]
+    left: list[str]
