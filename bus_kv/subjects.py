@@ -1,4 +1,4 @@
-"""All NATS subjects of bus_kv. Only tools/cli/permissions.py adds wildcards of its own."""
+"""All NATS subjects of bus_kv. To subscribe to all of a kind, pass "*" for the name."""
 
 from __future__ import annotations
 
@@ -37,10 +37,6 @@ class Subjects:
         if not _ROOT_PATTERN.match(self.root):
             raise ValueError(f"root {self.root!r} is not a subject: use letters, digits, '-' and '_' between dots")
 
-    @property
-    def any_verb(self) -> str:
-        return self.verb("*")
-
     def verb(self, verb: str, node: str = "") -> str:
         """Return the subject of a verb on the given node (default: any node)."""
         return f"{self.root}.node.{node}.verb.{verb}" if node else f"{self.root}.{verb}"
@@ -51,7 +47,7 @@ class Subjects:
         The verbs are listed, because `bkv.*.*` would also match `bkv.admin.split` and `bkv.event.map`.
         """
         own = self.verb("*", node)
-        return [self.any_verb, own, f"{own}.>", *[f"{self.verb(verb)}.>" for verb in verbs]]
+        return [self.verb("*"), own, f"{own}.>", *[f"{self.verb(verb)}.>" for verb in verbs]]
 
     def request_patterns(self, node: str) -> list[str]:
         """Return a node's subscriptions for batches, with and without a keyspace."""
@@ -72,10 +68,6 @@ class Subjects:
     def node_inbox(self, node: str) -> str:
         return f"{self.root}.node.{node}.inbox"
 
-    @property
-    def any_heartbeat(self) -> str:
-        return f"{self.root}.event.heartbeat.*"
-
     def heartbeat(self, node: str) -> str:
         return f"{self.root}.event.heartbeat.{node}"
 
@@ -89,30 +81,14 @@ class Subjects:
     def node_event(self, node: str) -> str:
         return f"{self.root}.event.node.{node}"
 
-    @property
-    def any_node_event(self) -> str:
-        return f"{self.root}.event.node.*"
-
     def suspect_event(self, node: str) -> str:
         return f"{self.root}.event.suspect.{node}"
-
-    @property
-    def any_suspect(self) -> str:
-        return f"{self.root}.event.suspect.*"
 
     def failover_event(self, group: str) -> str:
         return f"{self.root}.event.failover.{group}"
 
-    @property
-    def any_failover(self) -> str:
-        return f"{self.root}.event.failover.*"
-
     def operation_event(self, id: str) -> str:
         return f"{self.root}.event.operation.{id}"
-
-    @property
-    def any_operation(self) -> str:
-        return self.operation_event("*")
 
     def change(self, keyspace: str, key: bytes) -> str:
         """Return the subject on which `bus-kv publish` publishes the changes of a key.
@@ -127,10 +103,6 @@ class Subjects:
 
     def any_change(self, keyspace: str = "*") -> str:
         return f"{self.root}.change.{keyspace}.>"
-
-    @property
-    def any_admin(self) -> str:
-        return f"{self.root}.admin.*"
 
     def admin(self, verb: str) -> str:
         return f"{self.root}.admin.{verb}"

@@ -80,12 +80,12 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
 
     await stack.enter_async_context(exported(source, read, options.metrics_port, why_not_ready))
     await bus.receive_replies(driver.offer)
-    driver.listen("heartbeat", subjects.any_heartbeat)
+    driver.listen("heartbeat", subjects.heartbeat("*"))
     driver.listen("coordinator", subjects.coordinator_heartbeat("*"))
-    driver.listen("admin", subjects.any_admin)
-    driver.listen("suspect", subjects.any_suspect)
-    driver.listen("failover", subjects.any_failover)
-    driver.listen("operation", subjects.any_operation)
+    driver.listen("admin", subjects.admin("*"))
+    driver.listen("suspect", subjects.suspect_event("*"))
+    driver.listen("failover", subjects.failover_event("*"))
+    driver.listen("operation", subjects.operation_event("*"))
     await bus.flush()
     replay = partial(_replay_takeovers, driver, bus, subjects, store_timeout_s)
     replays = [asyncio.create_task(replay())]
@@ -118,7 +118,7 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
 
 async def _replay_takeovers(driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float) -> None:
     """Feed the machine the takeover events that JetStream has kept."""
-    stream, events, reason = subjects.failovers_stream, subjects.any_failover, ""
+    stream, events, reason = subjects.failovers_stream, subjects.failover_event("*"), ""
     for _ in range(REPLAY_ATTEMPTS):
         try:
             kept = await bus.kept_events(stream, events, timeout_s)

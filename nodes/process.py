@@ -208,10 +208,10 @@ class NodeProcess:
         id, driver, subjects = self._options.id, self._driver, self._subjects
         await self._bus.receive_replies(driver.offer)
         driver.listen("node", subjects.node_inbox(id))
-        driver.listen("heartbeat", subjects.any_heartbeat)
+        driver.listen("heartbeat", subjects.heartbeat("*"))
         driver.listen("coordinator", subjects.coordinator_heartbeat("*"), is_optional=True)
         driver.listen("map", subjects.map_event)
-        driver.listen("suspect", subjects.any_suspect)
+        driver.listen("suspect", subjects.suspect_event("*"))
         await self._bus.flush()
 
     async def _serve(self, stop: asyncio.Event) -> int:

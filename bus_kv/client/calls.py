@@ -15,7 +15,6 @@ from bus_kv.routing.pending import Retried
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from bus_kv.protocol.replies import OperationOutcome
     from bus_kv.routing.atomic import Collector
 
 ADMIN_READING_VERBS = ("check", "cut", "failovers")
@@ -123,14 +122,10 @@ class Call(Retried):
             fields = decode_cbor(self.slices)
         if "code" in fields:
             return from_body(fields)
-        if "results" in fields:
-            fields["results"] = [_final_result(self, result) for result in fields["results"]]
+        if "results" in fields:  # each refusal says nothing about an earlier attempt without a reply (C5)
+            results = fields["results"]
+            fields["results"] = [self.final_error(from_body(r)).to_body() if "code" in r else r for r in results]
         return fields
-
-
-def _final_result(call: Call, result: OperationOutcome) -> OperationOutcome:
-    """Apply C5 to one result of a batch."""
-    return call.final_error(from_body(result)).to_body() if "code" in result else result
 
 
 def _timeouts_ns(verb: Verb, knobs: Knobs) -> tuple[int, int]:

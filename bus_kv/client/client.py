@@ -14,7 +14,6 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Self
 
@@ -733,8 +732,8 @@ class Client(Administration):
         subjects = Subjects(self._options.root)
         self._tracer = call_tracer(self._options.servers[0])
         keyspace = keyspace_of_inbox(self._options.inbox_prefix)
-        new_session = partial(KeyspaceSession, keyspace=keyspace) if keyspace else Session
-        self._session = new_session(self._id, subjects, self._knobs, payload, self._complete)
+        new_session = KeyspaceSession if keyspace else Session
+        self._session = new_session(self._id, subjects, self._knobs, payload, self._complete, keyspace)
         self._resize(payload)
         self._bus.on_max_payload = self._resize
         self._session.status, self._session.measure = self._status, self._metrics.record

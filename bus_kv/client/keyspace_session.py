@@ -5,7 +5,7 @@ It sends the same messages as any session, on the subjects that end with the key
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError, Forbidden
@@ -22,14 +22,6 @@ if TYPE_CHECKING:
 
 
 class KeyspaceSession(Session):
-    def __init__(self, *arguments: Any, keyspace: str) -> None:
-        """The other arguments are those of `Session`."""
-        super().__init__(*arguments)
-        self._keyspace = keyspace
-
-    def _same_kind(self, *arguments: Any) -> Session:
-        return KeyspaceSession(*arguments, keyspace=self._keyspace)
-
     # The user may be read-only. So every request that only reads uses a subject that such a user has.
 
     def _verb_subject(self, verb: str, node: str, body: bytes) -> str:

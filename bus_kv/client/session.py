@@ -52,8 +52,9 @@ class Session(Router):
         knobs: Knobs,
         max_payload_bytes: int,
         on_outcomes: Callable[[Sequence[Any], Sequence[Any]], None],
+        keyspace: str = "",
     ) -> None:
-        """`client` must be unique in the cluster. `on_outcomes` receives handles and their outcomes."""
+        """`client` must be unique in the cluster. Only a `KeyspaceSession` has a `keyspace`."""
         super().__init__(
             b.shown_client(client) or "",
             subjects,
@@ -67,7 +68,7 @@ class Session(Router):
         self.status: StatusClient | None = None
         self.measure: Callable[[str, str, int, BusKVError | None], None] | None = None
         """Receives operation, keyspace, start time and failure of each finished batch."""
-        self._complete = on_outcomes
+        self._complete, self._keyspace = on_outcomes, keyspace
         self._effects: list[Effect] = []
         self._number = self._correlation = self._outcomes_in_turn = 0
         self._calls: dict[int, Call] = {}
@@ -594,16 +595,13 @@ class Session(Router):
     def successor(self, client: str) -> Session:
         """Return a new session for the same inbox. It continues the correlation numbers, so old replies are ignored."""
         payload = self.sizes.max_payload
-        session = self._same_kind(client, self._subjects, self._knobs, payload, self._complete)
+        session = type(self)(client, self._subjects, self._knobs, payload, self._complete, self._keyspace)
         session._unfinished.add(self._unfinished.writes)
         session._client_ids |= self._client_ids
         session._correlation = self._correlation
         session.status, session.measure = self.status, self.measure
         session.peers.use_strategy(self.peers.strategy_name)
         return session
-
-    def _same_kind(self, *arguments: Any) -> Session:
-        return Session(*arguments)
 
 
 def _without(pending: PendingBatch, positions: Sequence[int]) -> PendingBatch | None:

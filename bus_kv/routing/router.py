@@ -382,25 +382,23 @@ class Router:
 
     def _on_late_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
         """Accept an abandoned attempt's reply if nothing in it failed. Otherwise a slow node would complete nothing."""
-        if (
-            not pending.id
-            or reply is None
-            or isinstance(reply, BusKVError)
-            or (pending.query and pending.query.has_changed)
-        ):
-            return None
+        if not pending.id or reply is None or isinstance(reply, BusKVError):
+            return
+        if pending.query and pending.query.has_changed:
+            return
         is_partial = isinstance(reply, tuple) and b.UNANSWERED in reply[0].outcomes
         if isinstance(reply, tuple) and reply[0].failures:
-            return None
+            return
         if is_partial and not (pending.is_read and pending.resends_unanswered):
-            return None
+            return
         if pending.is_sent:
             self._end_attempt(pending, now_ns)
         if is_partial and isinstance(reply, tuple):
             self.timers.stop(pending.id)
             pending.id = 0
-            return self._on_partial_reply(pending, *reply, now_ns)
-        return self._finish(pending, reply[1] if isinstance(reply, tuple) else [reply])
+            self._on_partial_reply(pending, *reply, now_ns)
+        else:
+            self._finish(pending, reply[1] if isinstance(reply, tuple) else [reply])
 
     def _on_no_reply(self, pending: PendingBatch, reason: str, now_ns: int) -> None:
         if pending.to_any_replica and pending.node != ANY:  # choose another replica

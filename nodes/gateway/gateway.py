@@ -204,17 +204,14 @@ class Gateway(Router):
             respond = partial(_respond_to_cancel, respond)
         call = Caller(respond, batch.data_bytes)
         self._bytes += call.size
-        if batch.atomic:
-            return self._start_atomic(request, call, now_ns, trace)
         batch.traces = [(0, len(batch), trace)] if trace else []
+        if batch.atomic:
+            return self._start_atomic(request, call, now_ns)
         return self._start_batch(request, call, now_ns)
 
-    def _start_atomic(self, request: DataRequest, call: Caller, now_ns: int, trace: str) -> None:
+    def _start_atomic(self, request: DataRequest, call: Caller, now_ns: int) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
-        id, batch = request.request_id or self._node.request_ids.next(), request.batch
-        batch.traces = [(0, len(batch), trace)] if trace else []
-
-        finish = partial(self._respond, call)
+        id, finish = request.request_id or self._node.request_ids.next(), partial(self._respond, call)
 
         def on_result(result: BatchResults | BusKVError) -> None:
             has_time = self._node.now_ns - now_ns < self.timeout_ns // 2

@@ -80,7 +80,14 @@ from bus_kv.protocol.requests import (
     within,
 )
 from bus_kv.protocol.transactions import check_steps, step_of
-from bus_kv.protocol.verbs import VERBS, parse_head, parse_operations, parse_shard_history, parse_shard_scan
+from bus_kv.protocol.verbs import (
+    VERBS,
+    CommonFields,
+    parse_head,
+    parse_operations,
+    parse_shard_history,
+    parse_shard_scan,
+)
 from bus_kv.subjects import is_id
 from nodes.groups.hand_over import check_given
 from nodes.groups.scope import Scope
@@ -100,20 +107,8 @@ if TYPE_CHECKING:
 REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""
 _FORMS = ("ops", "batch", "scan", "history", "receipt", "import")
-_FIELDS = {
-    *_FORMS,
-    "shard",
-    "group",
-    "keyspace",
-    "epoch",
-    "consistency",
-    "request_id",
-    "atomic",
-    "trace",
-    "handed",
-    "identity",
-    "impatient",
-}
+_OPTIONS = ("shard", "group", "epoch", "atomic", "trace", "handed", "identity", "impatient")
+_FIELDS = {*_FORMS, *_OPTIONS, *CommonFields.__struct_fields__}
 
 
 class Requests:

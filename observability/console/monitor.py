@@ -355,7 +355,7 @@ async def monitoring(db: Client, options: ConnectOptions) -> AsyncIterator[Clust
     try:
         for subject, on_event in (
             (subjects.map_event, monitor.on_map_event),
-            (subjects.any_failover, monitor.on_failover_event),
+            (subjects.failover_event("*"), monitor.on_failover_event),
             (subjects.coordinator_heartbeat("*"), monitor.on_coordinator_event),
         ):
             bus.subscribe(subject, on_event, is_optional=True)

@@ -39,7 +39,7 @@ class Plain:
         self.suspicions: list[dict[str, str]] = []
         self._caller = self.cluster.start_client("caller", lambda *_: None)
         self._caller.receive = self._receive  # type: ignore[method-assign]
-        self.cluster.bus.subscribe(self._caller, "suspect", self.cluster.subjects.any_suspect)
+        self.cluster.bus.subscribe(self._caller, "suspect", self.cluster.subjects.suspect_event("*"))
         self.world.poll_until(self.world.now_ns + 60 * SECOND_NS, lambda: self.cluster.is_at_rest)
         self.rest(1000)
 

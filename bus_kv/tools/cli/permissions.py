@@ -124,7 +124,7 @@ def _uses(keyspace: str, is_read_only: bool) -> str:
 def shared(options: ConnectOptions) -> Shared:
     """Return the exports of bus_kv's account: all data, and no administration."""
     subjects = Subjects(options.root)
-    services = [*_requests(subjects, _VERBS), subjects.any_suspect]
+    services = [*_requests(subjects, _VERBS), subjects.suspect_event("*")]
     return Shared(services, [subjects.map_event, subjects.any_change()])
 
 
@@ -162,7 +162,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
         "analyst": [*queries, *[in_keyspace(subject, ">") for subject in queries]],
         "operator": [
             *use,
-            subjects.any_admin,
+            subjects.admin("*"),
             subjects.any_change(),
             *[f"{view.js_api}.STREAM.LIST" for view in views],
             *streams("INFO DELETE", bucket),
@@ -178,9 +178,9 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             subjects.shard_read("*"),
             subjects.group_replicate("*"),
             subjects.node_inbox("*"),
-            subjects.any_heartbeat,
-            subjects.any_suspect,
-            subjects.any_failover,
+            subjects.heartbeat("*"),
+            subjects.suspect_event("*"),
+            subjects.failover_event("*"),
             *streams("INFO", bucket),
             *streams("MSG.GET", bucket, failovers),
         ],
@@ -189,9 +189,9 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             *callers,
             subjects.node_inbox("*"),
             subjects.map_event,
-            subjects.any_failover,
-            subjects.any_node_event,
-            subjects.any_operation,
+            subjects.failover_event("*"),
+            subjects.node_event("*"),
+            subjects.operation_event("*"),
             subjects.coordinator_heartbeat("*"),
             *streams("INFO CREATE MSG.GET", bucket, failovers),
             *[view.bucket_subject(subjects.bucket, "*") for view in views],
@@ -209,12 +209,12 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             events,
             *discovery("node"),
         ],
-        "coordinator": [subjects.any_admin, events, *discovery("coordinator")],
+        "coordinator": [subjects.admin("*"), events, *discovery("coordinator")],
     }
     sql = [subjects.verb("sql"), subjects.verb("sql", "*")]
     publish_not = {"client": [*sql, *[in_keyspace(subject, ">") for subject in sql]]}
     # For NATS, the right to subscribe to `bkv.*` includes `bkv.>`.
-    subscribe_not = {"node": [subjects.any_admin, subjects.any_change()]}
+    subscribe_not = {"node": [subjects.admin("*"), subjects.any_change()]}
     return {
         role: {
             "publish": publish[role],

@@ -88,7 +88,7 @@ async def record(cluster: Cluster, fuzzer: Fuzzer, db: Client) -> None:
     cluster.restart(others[1])
     await cluster.until_members("n1", "n2", "n3")
     subjects = Subjects(cluster.root)
-    for subject in (subjects.any_suspect, subjects.any_failover):
+    for subject in (subjects.suspect_event("*"), subjects.failover_event("*")):
         fuzzer.add(subject.replace("*", "n1"), b'{"by":"x","reason":"y"}')
     await heard.unsubscribe()
     while heard.pending_msgs:

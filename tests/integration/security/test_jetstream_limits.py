@@ -47,7 +47,7 @@ async def assert_map_and_history_are_kept(options: ConnectOptions, client: NatsC
             store = bus.map_store(SUBJECTS.bucket, 30)
             await store.prepare()
             assert (await store.cas(1, "map", revision, {"x": "x" * 50_000})).failure is None
-            kept = await bus.kept_events(SUBJECTS.failovers_stream, SUBJECTS.any_failover, 30)
+            kept = await bus.kept_events(SUBJECTS.failovers_stream, SUBJECTS.failover_event("*"), 30)
             assert len(kept) == revision
             await client.request(SUBJECTS.failover_event("g1"), b"{}", 30)
     finally:

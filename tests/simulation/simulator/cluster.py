@@ -134,11 +134,11 @@ class Cluster:
         machine = CoordinatorMachine(config, self.shape.knobs)
         process.set_clock(self.wrong_ns.get(process.name, 0))
         process.begin(machine)
-        self.bus.subscribe(process, "heartbeat", self.subjects.any_heartbeat)
-        self.bus.subscribe(process, "admin", self.subjects.any_admin)
-        self.bus.subscribe(process, "suspect", self.subjects.any_suspect)
-        self.bus.subscribe(process, "failover", self.subjects.any_failover)
-        self.bus.subscribe(process, "operation", self.subjects.any_operation)
+        self.bus.subscribe(process, "heartbeat", self.subjects.heartbeat("*"))
+        self.bus.subscribe(process, "admin", self.subjects.admin("*"))
+        self.bus.subscribe(process, "suspect", self.subjects.suspect_event("*"))
+        self.bus.subscribe(process, "failover", self.subjects.failover_event("*"))
+        self.bus.subscribe(process, "operation", self.subjects.operation_event("*"))
         machine.start(process.now_ns)
 
     def start_node(self, process: Process) -> None:
@@ -176,7 +176,7 @@ class Cluster:
             "replicate": (self.subjects.group_replicate, ""),
         }
         self.bus.subscribe(process, "node", self.subjects.node_inbox(process.name))
-        self.bus.subscribe(process, "heartbeat", self.subjects.any_heartbeat)
+        self.bus.subscribe(process, "heartbeat", self.subjects.heartbeat("*"))
         self.bus.subscribe(process, "map", self.subjects.map_event)
         machine.start(process.now_ns)
 
