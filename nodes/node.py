@@ -63,7 +63,7 @@ from nodes.groups.failover import Takeover
 from nodes.groups.hand_over import HandOvers
 from nodes.groups.membership import Membership
 from nodes.groups.requests import Requests
-from nodes.groups.scope import Scope
+from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
@@ -385,7 +385,7 @@ class NodeMachine(Context):
             trace = reply_to.span.context
         try:
             reply_to.codec, fields = decode_body(message.body)
-            scope = Scope.parse(message.scope) if message.scope else None
+            scope = SubjectScope.parse(message.scope) if message.scope else None
             if scope is not None:
                 scope.set_keyspace(fields)
             request = parse_request(verb, fields, self.sizes)
@@ -408,7 +408,7 @@ class NodeMachine(Context):
             request = whole
         return self.gateway.start(request, self.now_ns, reply, trace)
 
-    def _describe_cluster(self, request: InfoRequest, scope: Scope | None, reply: Reply) -> None:
+    def _describe_cluster(self, request: InfoRequest, scope: SubjectScope | None, reply: Reply) -> None:
         def on_map(map: PublicMap | BusKVError) -> None:
             reply(map if isinstance(map, BusKVError) else unshaped(scope.filter_map(map) if scope else map))
 

@@ -33,7 +33,7 @@ from nodes.kv.expiry import Expiry
 from nodes.kv.locks import held_by_another
 from nodes.kv.ownership import outside
 from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
-from nodes.kv.scan import Scans
+from nodes.kv.scan import PageReader
 from nodes.kv.shard_sizes import ShardSizes
 from nodes.kv.store import Recovered, Store
 from nodes.replication.log import ReplicatedLog
@@ -65,7 +65,7 @@ class Replica:
         self.log = ReplicatedLog(group, own, recovered.mark, self.store, knobs, sizes.entry, environment)
         self.store.log = self.log
         self._lease, self._clock = self.log.lease, environment.clock
-        self._scans = Scans(self.store, environment.clock)
+        self._scans = PageReader(self.store, environment.clock)
         self.changes = Changes(self.store)
         self._expiry = Expiry(self.store)
         self.shard_sizes = ShardSizes(self.store, environment.clock)

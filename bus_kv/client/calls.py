@@ -29,7 +29,7 @@ class NoCoordinator(ShardUnavailable):
 
 
 @dataclass
-class Call(Retried):
+class PendingCall(Retried):
     verb: str
     fields: Mapping[str, object]
     handle: Any

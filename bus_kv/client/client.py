@@ -75,7 +75,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 
     from bus_kv.client.arguments import Text
-    from bus_kv.client.calls import Call
+    from bus_kv.client.calls import PendingCall
     from bus_kv.client.telemetry import CallTracer
     from bus_kv.client.transactions import Result
     from bus_kv.protocol.batch import Condition
@@ -642,7 +642,7 @@ class Client(Administration):
         return await self._send_call(self._session.administer, verb, fields)
 
     async def _send_call(
-        self, send: Callable[..., Call], verb: str, fields: dict[str, Any], *node: str
+        self, send: Callable[..., PendingCall], verb: str, fields: dict[str, Any], *node: str
     ) -> dict[str, Any]:
         check_kind("verb", verb, str)
         if not isinstance(fields, dict):

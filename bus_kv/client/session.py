@@ -10,9 +10,9 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.client import unfinished
-from bus_kv.client.calls import Call, NoCoordinator
+from bus_kv.client.calls import NoCoordinator, PendingCall
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
-from bus_kv.client.unfinished import KeyRef, Unfinished, Write
+from bus_kv.client.unfinished import KeyRef, Unfinished, WriteId
 from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Responded, SendRequest
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, Conflict, Forbidden, OutcomeUnknown, Overloaded, ShardUnavailable, from_body
@@ -71,11 +71,11 @@ class Session(Router):
         self._complete, self._keyspace = on_outcomes, keyspace
         self._effects: list[Effect] = []
         self._number = self._correlation = self._outcomes_in_turn = 0
-        self._calls: dict[int, Call] = {}
+        self._calls: dict[int, PendingCall] = {}
         """Calls in flight, by correlation."""
         self._call_timeouts: Timers[int] = Timers()
-        self._call_retries: Timers[Call] = Timers()
-        self._rerouted: list[tuple[Call, BusKVError]] = []
+        self._call_retries: Timers[PendingCall] = Timers()
+        self._rerouted: list[tuple[PendingCall, BusKVError]] = []
         """Atomic calls that failed at their group with a retriable error. They go to a gateway next."""
         self._unfinished = Unfinished()
         self._map_received_ns = -MAP_FRESH_NS
@@ -354,9 +354,9 @@ class Session(Router):
 
     def call(
         self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "", node: str = ""
-    ) -> Call:
+    ) -> PendingCall:
         """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
-        call = Call(verb, fields, handle, now_ns, trace, fields.get("request_id"), node)
+        call = PendingCall(verb, fields, handle, now_ns, trace, fields.get("request_id"), node)
         if "request_id" not in fields and call.is_write:
             call.request_id = self.new_request_id()
             call.fields = {**fields, "request_id": call.request_id}
@@ -368,13 +368,13 @@ class Session(Router):
             self._begin_call(call, now_ns)
         return call
 
-    def administer(self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "") -> Call:
+    def administer(self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "") -> PendingCall:
         """Send a verb to the active coordinator. A change is not retried, because it could be executed twice."""
-        call = Call(verb, fields, handle, now_ns, trace, to_coordinator=True)
+        call = PendingCall(verb, fields, handle, now_ns, trace, to_coordinator=True)
         self._begin_call(call, now_ns)
         return call
 
-    def _send_to_group(self, call: Call, now_ns: int) -> Collector | None:
+    def _send_to_group(self, call: PendingCall, now_ns: int) -> Collector | None:
         """Send an atomic call directly to the group that owns all its keys. Return None if it needs a gateway."""
         if self.map is None or self.outstanding >= self._outstanding_max:
             return None
@@ -393,7 +393,7 @@ class Session(Router):
             request.batch.traces = [(0, len(request.batch), call.trace)]
         return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns)
 
-    def _on_group_result(self, call: Call, result: BatchResults | BusKVError) -> None:
+    def _on_group_result(self, call: PendingCall, result: BatchResults | BusKVError) -> None:
         call.collector = None  # it refers to the call, and only the garbage collector frees a cycle
         self.outstanding += 1  # until now, only its operations were counted
         if isinstance(result, BusKVError) and result.retriable:
@@ -401,14 +401,14 @@ class Session(Router):
         else:
             self._finish_call(call, result)
 
-    def _begin_call(self, call: Call, now_ns: int) -> None:
+    def _begin_call(self, call: PendingCall, now_ns: int) -> None:
         call.prepare(self._knobs)
         if self.outstanding >= self._outstanding_max:
             return self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
         self.outstanding += 1
         self._send_call(call, now_ns)
 
-    def _send_call(self, call: Call, now_ns: int) -> None:
+    def _send_call(self, call: PendingCall, now_ns: int) -> None:
         if call.is_cancelled:
             return self._retry_call(call, _cancelled(), now_ns)
         if len(call.body) > self.sizes.message:
@@ -463,7 +463,7 @@ class Session(Router):
             reason = "no active coordinator replied in time; the change may still take effect"
             self._finish_call(call, OutcomeUnknown(f"{reason}: see `bus-kv status`"))
 
-    def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> Call:
+    def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> PendingCall:
         self._call_timeouts.stop(correlation)
         call = self._calls.pop(correlation)
         peer = self.peers[call.node]
@@ -474,7 +474,7 @@ class Session(Router):
             peer.avoid(now_ns)
         return call
 
-    def _retry_call(self, call: Call, failure: BusKVError, now_ns: int) -> None:
+    def _retry_call(self, call: PendingCall, failure: BusKVError, now_ns: int) -> None:
         """Schedule a retry if the failure and the deadline allow one. Otherwise fail the call."""
         call.note_failure(failure)
         call.next_slice = ""
@@ -485,7 +485,7 @@ class Session(Router):
         else:
             self._finish_call(call, call.final_error(failure))
 
-    def _finish_call(self, call: Call, outcome: Any) -> None:
+    def _finish_call(self, call: PendingCall, outcome: Any) -> None:
         if unfinished.is_unknown(outcome):
             self._note_unknown(call)
         self.outstanding -= 1
@@ -497,7 +497,7 @@ class Session(Router):
         """Stop retrying a write whose caller was cancelled. Later writes of the key wait until it is resolved."""
         self._unfinished.cancel(handle, (keyspace, key))
 
-    def cancel_call(self, call: Call) -> None:
+    def cancel_call(self, call: PendingCall) -> None:
         """Stop retrying a call whose caller was cancelled. Later writes of its keys wait until it is resolved."""
         call.is_cancelled = True
         if call.collector is not None:
@@ -510,11 +510,11 @@ class Session(Router):
             id = parse_request_id(request_id)
             self._unfinished.add(unfinished.write_of_transaction(id, keys, self._keyspaces))
 
-    def _note_unknown(self, call: Call) -> None:
+    def _note_unknown(self, call: PendingCall) -> None:
         if call.is_write and not call.only_node:  # pieces use `leave_transaction`
             self._unfinished.add(self._writes_of(call))
 
-    def _writes_of(self, call: Call) -> dict[Write, list[KeyRef]]:
+    def _writes_of(self, call: PendingCall) -> dict[WriteId, list[KeyRef]]:
         return unfinished.writes_of_call(call.verb, call.body, self.sizes, self._keyspaces)
 
     def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
@@ -541,7 +541,7 @@ class Session(Router):
         self._retry_later(pending.select(blocked), _blocked(), now_ns)
         return _without(pending, blocked)
 
-    def _resolve(self, writes: Sequence[Write], handles: Sequence[Any], now_ns: int) -> None:
+    def _resolve(self, writes: Sequence[WriteId], handles: Sequence[Any], now_ns: int) -> None:
         """Send an ABORT for each write. Repeat a delete_prefix instead."""
         deadline_ns = now_ns + self.timeout_ns
         for aborts in unfinished.abort_batches(writes, handles, deadline_ns, self.sizes):
@@ -549,7 +549,7 @@ class Session(Router):
         for write, handle in zip(writes, handles, strict=True):
             if write.body:
                 id = f"{write.client}:{write.number}"
-                call = Call("batch", decode_cbor(write.body), handle, now_ns, request_id=id, is_resolving=True)
+                call = PendingCall("batch", decode_cbor(write.body), handle, now_ns, request_id=id, is_resolving=True)
                 self._begin_call(call, now_ns)
 
     # ---- closing ----

@@ -36,7 +36,7 @@ WRITES_MAX = 10_000
 """Above this number, the oldest unfinished writes are resolved even if they block nothing."""
 
 
-class Write(NamedTuple):
+class WriteId(NamedTuple):
     """The identity of an unfinished write."""
 
     client: str
@@ -50,17 +50,17 @@ class Write(NamedTuple):
     """The request, if it is a delete_prefix. Its keys are unknown, so it is repeated instead of aborted."""
 
 
-def writes_of_batch(pending: PendingBatch) -> dict[Write, list[KeyRef]]:
+def writes_of_batch(pending: PendingBatch) -> dict[WriteId, list[KeyRef]]:
     batch = pending.batch
     return {
-        Write(batch.client, keyspace, *batch.identity(i), key): [(keyspace, key)]
+        WriteId(batch.client, keyspace, *batch.identity(i), key): [(keyspace, key)]
         for i, (keyspace, key) in enumerate(zip(pending.keyspaces, batch.keys, strict=True))
     }
 
 
 def writes_of_call(
     verb: str, body: bytes, sizes: Sizes, keyspaces: Mapping[str, Keyspace]
-) -> dict[Write, list[KeyRef]]:
+) -> dict[WriteId, list[KeyRef]]:
     """Return the writes of a call, each with the keys that it blocks."""
     try:
         request = parse_request(verb, decode_body(body)[1], sizes)
@@ -68,7 +68,7 @@ def writes_of_call(
         return {}
     if isinstance(request, ScanRequest) and request.erase is not None:
         client, number = request.erase
-        return {Write(client, request.keyspace, number, 0, b"", body): [(request.keyspace, None)]}
+        return {WriteId(client, request.keyspace, number, 0, b"", body): [(request.keyspace, None)]}
     if not isinstance(request, DataRequest) or request.request_id is None:
         return {}
     batch, (client, number) = request.batch, request.request_id
@@ -77,23 +77,23 @@ def writes_of_call(
     if written and (verb == "txn" or batch.atomic):
         refs = [(own[i], batch.keys[i]) for i in written]
         return write_of_transaction(request.request_id, refs, keyspaces)
-    return {Write(client, own[i], number, i, batch.keys[i]): [(own[i], batch.keys[i])] for i in written}
+    return {WriteId(client, own[i], number, i, batch.keys[i]): [(own[i], batch.keys[i])] for i in written}
 
 
 def write_of_transaction(
     id: RequestId, refs: list[tuple[str, bytes]], keyspaces: Mapping[str, Keyspace]
-) -> dict[Write, list[KeyRef]]:
+) -> dict[WriteId, list[KeyRef]]:
     """Return the single write, at the home key, that represents a transaction."""
     keyspace, home = home_of(refs, keyspaces)
     client, number = id
-    return {Write(client, keyspace, number, 0, home): [*refs]}
+    return {WriteId(client, keyspace, number, 0, home): [*refs]}
 
 
 @dataclass(slots=True, eq=False)
 class _Key:
     in_flight: int = 0
     """Number of cancelled writes that have no outcome yet."""
-    writes: dict[Write, None] = field(default_factory=dict)
+    writes: dict[WriteId, None] = field(default_factory=dict)
     """Writes whose outcome is unknown."""
 
 
@@ -103,11 +103,11 @@ class Unfinished:
         """Blocked keys, by keyspace."""
         self.cancelled: dict[int, tuple[Any, KeyRef]] = {}
         """id(handle) -> handle and key of each cancelled write that has no outcome yet."""
-        self.writes: dict[Write, list[KeyRef]] = {}
+        self.writes: dict[WriteId, list[KeyRef]] = {}
         """Writes whose outcome is unknown, with their keys, oldest first."""
-        self._due: dict[Write, None] = {}
+        self._due: dict[WriteId, None] = {}
         """Writes to resolve at the end of this turn."""
-        self._resolving: set[Write] = set()
+        self._resolving: set[WriteId] = set()
 
     def cancel(self, handle: Any, ref: KeyRef) -> None:
         self.cancelled[id(handle)] = handle, ref
@@ -126,7 +126,7 @@ class Unfinished:
                 self._ensure(ref).in_flight -= 1
                 self._drop_if_unblocked(ref)
 
-    def add(self, writes: Mapping[Write, list[KeyRef]]) -> None:
+    def add(self, writes: Mapping[WriteId, list[KeyRef]]) -> None:
         """Record writes whose outcome is unknown."""
         for write, refs in writes.items():
             self.writes[write] = refs
@@ -135,7 +135,7 @@ class Unfinished:
         if len(self.writes) > WRITES_MAX:
             self._due |= dict.fromkeys([*self.writes][:-WRITES_MAX])
 
-    def remove(self, writes: Iterable[Write]) -> None:
+    def remove(self, writes: Iterable[WriteId]) -> None:
         """Forget writes that are resolved, or that a caller is retrying."""
         for write in writes:
             self._resolving.discard(write)
@@ -166,7 +166,7 @@ class Unfinished:
                 blocked.append(i)
         return blocked
 
-    def take_due(self) -> list[Write]:
+    def take_due(self) -> list[WriteId]:
         """Return the writes to resolve now. The caller must later call `on_abort_result` for each."""
         due = [w for w in self._due if w in self.writes and w not in self._resolving]
         self._due = {}
@@ -179,11 +179,11 @@ class Unfinished:
         The home key depends on the keyspace's policy, which may have been unknown when the write was recorded.
         """
         for i, key in enumerate(aborts.keys if keyspace in keyspaces else ()):
-            refs = self.writes.get(Write(aborts.client, keyspace, *aborts.identity(i), key), [])
+            refs = self.writes.get(WriteId(aborts.client, keyspace, *aborts.identity(i), key), [])
             if len(refs) > 1:
                 _, aborts.keys[i] = home_of([(name, own or b"") for name, own in refs], keyspaces)
 
-    def on_abort_result(self, write: Write, results: list[OperationOutcome]) -> None:
+    def on_abort_result(self, write: WriteId, results: list[OperationOutcome]) -> None:
         """Unblock the keys. If the ABORT failed, the next blocked write triggers another one."""
         if is_resolved(results[0]):
             self.remove([write])
@@ -192,7 +192,7 @@ class Unfinished:
 
 
 def abort_batches(
-    writes: Iterable[Write], handles: Iterable[Any], deadline_ns: int, sizes: Sizes
+    writes: Iterable[WriteId], handles: Iterable[Any], deadline_ns: int, sizes: Sizes
 ) -> list[PendingBatch]:
     """Return the ABORTs for all writes except delete_prefix."""
     batches = []

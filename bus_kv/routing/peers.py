@@ -19,7 +19,7 @@ ANY = ""
 
 
 @dataclass(slots=True)
-class Peer:
+class PeerState:
     in_flight: int = 0
     """Number of batches that await its reply."""
     chosen: int = 0
@@ -47,11 +47,11 @@ class Peer:
             self.avoid(now_ns)
 
 
-class Peers(defaultdict[str, Peer]):
-    """Node id -> Peer."""
+class Peers(defaultdict[str, PeerState]):
+    """Node id -> PeerState."""
 
     def __init__(self) -> None:
-        super().__init__(Peer)
+        super().__init__(PeerState)
         self.silent_groups: dict[str, str] = {}
         """Group -> why its primary is suspected. `bkv.health` reports these."""
         self.use_strategy(None)

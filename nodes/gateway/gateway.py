@@ -28,7 +28,7 @@ from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, Pe
 from bus_kv.routing.router import Router, no_keyspace
 from nodes.gateway.calls import decode_calls, encode_results
 from nodes.gateway.pages import Page
-from nodes.groups.scope import Scope
+from nodes.groups.scope import SubjectScope
 from nodes.kv.request import ReplyTo, Request
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Gateway(Router):
             node.add_effect(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
             return self.accept(calls.cut(0, room), now_ns) if room > 0 else None
         try:
-            scope = Scope.parse(calls.scope) if calls.scope else None
+            scope = SubjectScope.parse(calls.scope) if calls.scope else None
             keyspace = scope.keyspace if scope else "default"
             columns, levels, is_text = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
             keyspaces = {*columns.keyspaces}

@@ -90,7 +90,7 @@ from bus_kv.protocol.verbs import (
 )
 from bus_kv.subjects import is_id
 from nodes.groups.hand_over import check_given
-from nodes.groups.scope import Scope
+from nodes.groups.scope import SubjectScope
 from nodes.kv.request import ReplyTo, Request
 from nodes.samples import UNSERVED
 
@@ -137,7 +137,7 @@ class Requests:
             requests = _decode(message.body, _are_batches).get("requests") or ()
             if type(requests) is not list or not all(type(fields) is dict for fields in requests):
                 raise MalformedRequest("a request to a node needs the field requests, a list of maps")
-            scope = Scope.parse(message.scope) if message.scope else None
+            scope = SubjectScope.parse(message.scope) if message.scope else None
         except BusKVError as error:
             return self.send(ReplyTo(*address), error)
         for index, fields in enumerate(requests):
@@ -223,7 +223,7 @@ class Requests:
 
     # ---- 2. admit ----
 
-    def admit(self, group: str, keyspace: str, request: Request, scope: Scope | None = None) -> None:
+    def admit(self, group: str, keyspace: str, request: Request, scope: SubjectScope | None = None) -> None:
         """Validate a request from the bus or from the local gateway, and submit it to the group's replica."""
         node = self._node
         try:

@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from bus_kv.protocol.status import ClusterStats
 
 
-class Scope(NamedTuple):
+class SubjectScope(NamedTuple):
     keyspace: str
     is_read_only: bool
 
     @classmethod
-    def parse(cls, tokens: str) -> Scope:
+    def parse(cls, tokens: str) -> SubjectScope:
         """Parse the end of a subject: `orders` or `orders.read`. Raises KeyspaceUnknown or MalformedRequest."""
         keyspace, _, rest = tokens.partition(".")
         if not is_id(keyspace):

@@ -36,7 +36,7 @@ VERSION_BYTES = 200
 """Size of one version in a history page, without its value."""
 
 
-class Scans:
+class PageReader:
     def __init__(self, store: Store, clock: Callable[[], int]) -> None:
         self._store, self._clock = store, clock
         self._exports = 0

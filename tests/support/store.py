@@ -11,7 +11,7 @@ from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.entry import LogEntry, LogRecord
 from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES
 from nodes.kv.request import Request
-from nodes.kv.scan import Scans
+from nodes.kv.scan import PageReader
 from nodes.kv.store import Recovered, Store
 from nodes.replica import delete_prefix_batch, delete_prefix_result
 from tests.simulation.simulator.state import Group
@@ -69,7 +69,7 @@ class Alone:
 
     def delete_prefix(self, request: ScanRequest) -> Any:
         pages: list[Any] = []
-        Scans(self.store, lambda: 0).scan(request, pages.append)
+        PageReader(self.store, lambda: 0).scan(request, pages.append)
         return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False)
 
     def commit(self) -> None:

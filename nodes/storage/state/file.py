@@ -74,7 +74,7 @@ class Invalidated(DiskError):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class LayoutChange:
     """The layout after a transaction, and the marks it changed. A removed owner loses its mark."""
 
     layout: Layout
@@ -178,13 +178,13 @@ class StateFile:
         with self._guard:
             return self._instance.cursor()
 
-    def change(self, work: Callable[[DuckDBPyConnection], Change], db: DuckDBPyConnection | None = None) -> None:
-        """Run `work` and store the Change it returns in one transaction, then publish it to readers."""
+    def change(self, work: Callable[[DuckDBPyConnection], LayoutChange], db: DuckDBPyConnection | None = None) -> None:
+        """Run `work` and store the LayoutChange it returns in one transaction, then publish it to readers."""
         change = transaction(db or self._instance, lambda db: self._store(db, work(db)))
         marks = {**self.marks, **change.marks}
         self._publish(change.layout, {name: marks[name] for name in change.layout.owners})
 
-    def _store(self, db: DuckDBPyConnection, change: Change) -> Change:
+    def _store(self, db: DuckDBPyConnection, change: LayoutChange) -> LayoutChange:
         gone = [name for name in self.marks if name not in change.layout.owners]
         self._in_doubt = gone + [name for name, mark in change.marks.items() if not mark.last]
         for name in gone:
@@ -208,33 +208,33 @@ class StateFile:
 
     def clear(self, name: str) -> None:
         """Create an empty owner, or replace an existing one by it."""
-        self.change(lambda _: Change(self.layout.cleared(name), {name: Mark()}))
+        self.change(lambda _: LayoutChange(self.layout.cleared(name), {name: Mark()}))
 
     def drop(self, name: str) -> None:
         """Remove an owner. Its rows become dead."""
-        self.change(lambda _: Change(self.layout.dropped(name)))
+        self.change(lambda _: LayoutChange(self.layout.dropped(name)))
 
     def gain(self, name: str, space: int, ranges: Ranges) -> None:
         """Give an owner ranges that are free in a space. Create the space if necessary."""
 
-        def work(db: DuckDBPyConnection) -> Change:
+        def work(db: DuckDBPyConnection) -> LayoutChange:
             if space not in self.layout.dead:
                 db.execute(f"CREATE TABLE state.kv_{space} ({KV_COLUMNS})")
-            return Change(self.layout.gained(name, space, ranges))
+            return LayoutChange(self.layout.gained(name, space, ranges))
 
         self.change(work)
 
     def delete_dead(self, space: int, ranges: Ranges) -> None:
         """Delete a slice of these dead ranges, or the whole space if it has no owners."""
 
-        def work(db: DuckDBPyConnection) -> Change:
+        def work(db: DuckDBPyConnection) -> LayoutChange:
             if space not in self.layout.owned:
                 db.execute(f"DROP TABLE state.kv_{space}")
                 for name in (*self.history_tables, "lots"):
                     db.execute(f"DELETE FROM state.{name} WHERE space = {space}")
             elif not self._delete_slice(db, space, ranges):
-                return Change(self.layout)
-            return Change(self.layout.purged(space, ranges))
+                return LayoutChange(self.layout)
+            return LayoutChange(self.layout.purged(space, ranges))
 
         self.change(work)
 

@@ -33,7 +33,7 @@ from nodes.storage.schema import (
     scalar,
     within,
 )
-from nodes.storage.state.file import Change, transaction
+from nodes.storage.state.file import LayoutChange, transaction
 from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
 from nodes.storage.state.layout import records_in
 from nodes.storage.state.snapshot import decode_chunk
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Flush, Load, Mark
     from nodes.storage.state.file import StateFile
-    from nodes.storage.state.layout import Scope, Segment
+    from nodes.storage.state.layout import Scope, StateSegment
 
 PIECE_ROWS = 4096
 """Operations converted at once. This holds the GIL for about 300 us."""
@@ -217,7 +217,7 @@ class FlushWriter:
                 source.clear()
         return int(keys.nbytes + values.nbytes + OPERATION_BYTES * len(keys) + rows["imported"].nbytes)
 
-    def _write(self, flush: Flush, scope: Scope, *, has_repeats: bool) -> Change:
+    def _write(self, flush: Flush, scope: Scope, *, has_repeats: bool) -> LayoutChange:
         if flush.imports:
             flush = replace(flush, mark=self._import(flush, scope, has_repeats))
         written = 0
@@ -257,7 +257,7 @@ class FlushWriter:
         if self._file.has_pieces and (pc.max(pc.binary_length(rows["value"])).as_py() or 0) > INLINE_BYTES_MAX:
             store_large(self._cursor, relation)
 
-    def _delete_replaced(self, segment: Segment, keys: int) -> None:
+    def _delete_replaced(self, segment: StateSegment, keys: int) -> None:
         """Delete the old records. An update in place would make the next checkpoint rewrite all their row groups."""
         replaced, table = self._sources["replaced"].rows["key"], segment.table
         if len(replaced) * ROWS_PER_LOOKUP >= keys:
@@ -274,7 +274,7 @@ class FlushWriter:
             return 0
         return int(scalar(self._cursor, statement))
 
-    def _write_history(self, flush: Flush, number: int, segment: Segment) -> None:
+    def _write_history(self, flush: Flush, number: int, segment: StateSegment) -> None:
         lot = {"space": segment.space, "lot": next(self._file.lots)}
         is_own, sizes, mark = _is_own(segment), [], flush.mark
         if flush.rolled_back:  # leave out the rows of ranges that the group has lost since
@@ -293,7 +293,7 @@ class FlushWriter:
             head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
             self._cursor.execute(_LOT.format(head=head, rows=" UNION ALL ".join(sizes), **lot))
 
-    def _change(self, flush: Flush, records: str | None) -> Change:
+    def _change(self, flush: Flush, records: str | None) -> LayoutChange:
         """Return the layout and marks after a flush. Its rows must be written already."""
         layout, group, mark, marks = self._file.layout, flush.group, flush.mark, {}
         part = mark.handed.part
@@ -311,7 +311,7 @@ class FlushWriter:
             taken = self._file.marks[part]
             mark = _plus(mark, taken.keys, taken.data_bytes)
             layout = layout.taken(group, part, (taken.epoch, taken.last))
-        return Change(layout, {group: mark, **marks})
+        return LayoutChange(layout, {group: mark, **marks})
 
     def _counted(self, mark: Mark, records: str | None, condition: str) -> Mark:
         statement = f"SELECT {SIZES} FROM {records} WHERE {condition}"
@@ -358,11 +358,11 @@ class FlushWriter:
     def end_load(self, name: str, mark: Mark) -> None:
         """Complete a snapshot by storing its mark. Raises duckdb.Error."""
 
-        def work(db: DuckDBPyConnection) -> Change:
+        def work(db: DuckDBPyConnection) -> LayoutChange:
             # If log time was set back, older history has future times and would be kept too long.
             update = "UPDATE state.lots SET time_ms = $1 WHERE owner = $2 AND time_ms > $1"
             db.execute(update, [mark.time_ms, self._file.scopes[name].number])
-            return Change(self._file.layout, {name: mark})
+            return LayoutChange(self._file.layout, {name: mark})
 
         self._file.change(work)
 
@@ -372,7 +372,7 @@ class FlushWriter:
         self._cursor.close()
 
 
-def _is_own(segment: Segment) -> str:
+def _is_own(segment: StateSegment) -> str:
     """Return the condition for a segment's rows, in a form that DuckDB does not push down to Arrow."""
     return "true" if segment.is_alone else f"{index_among(segment.reach)} % 2 = 1"
 

@@ -29,7 +29,7 @@ SPARE_SPACES = 2
 
 
 @dataclass(frozen=True)
-class Segment:
+class StateSegment:
     """An owner's rows in one space."""
 
     space: int
@@ -55,7 +55,7 @@ class Scope:
     """The rows that belong to one owner, as statements need to select them. See `Owner` for the fields."""
 
     number: int
-    segments: tuple[Segment, ...]
+    segments: tuple[StateSegment, ...]
     sources: Mapping[int, Position]
     floors: tuple[int, ...]
 
@@ -77,7 +77,7 @@ class Scope:
 EMPTY_SCOPE = Scope(0, (), {}, ())
 
 
-def records_in(segments: Iterable[Segment]) -> str | None:
+def records_in(segments: Iterable[StateSegment]) -> str | None:
     """Return an SQL relation with the records of these segments, or None if there are no segments."""
     selects = [f"FROM {segment.table} WHERE {segment.own_keys}" for segment in segments]
     return f"({' UNION ALL '.join(selects)})" if selects else None
@@ -119,7 +119,7 @@ class Layout:
         for space, own in sorted(owner.spaces.items()):
             others = _union([self.owned[space], self.dead[space], owner.ranges]) - own
             gaps = [gap for gap in (ALL_TOKENS - others).pairs if own.clipped(*gap)]
-            segments.append(Segment(space, Ranges.of(gaps)))
+            segments.append(StateSegment(space, Ranges.of(gaps)))
         return Scope(owner.number, tuple(segments), owner.sources, owner.floors)
 
     def space_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from nodes.storage.schema import REQUEST_KEY
 from nodes.storage.state.changes import note_forgotten
-from nodes.storage.state.file import Change
+from nodes.storage.state.file import LayoutChange
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -67,11 +67,11 @@ class Retention:
             self._deduplicated.add(number)
         self._deduplicated &= former
 
-    def _forget(self, file: StateFile, db: DuckDBPyConnection) -> Change:
+    def _forget(self, file: StateFile, db: DuckDBPyConnection) -> LayoutChange:
         self._forget_history(file, db)
         layout = self._forget_requests(file, db)
         db.execute(_FORGET_CLIENTS, [self._knobs.dedup_clients_max, [o.number for o in layout.owners.values()]])
-        return Change(layout)
+        return LayoutChange(layout)
 
     def _forget_history(self, file: StateFile, db: DuckDBPyConnection) -> None:
         now_ms = max([mark.time_ms for mark in file.marks.values()], default=0)
@@ -118,7 +118,7 @@ class Retention:
         return layout
 
 
-def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
+def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:
     """Copy inherited floors in one statement, so that no heir gets floors that its giver inherited later."""
     pairs = [(owner.number, n) for owner in layout.owners.values() for n in owner.floors]
     if pairs:
@@ -128,7 +128,7 @@ def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
         )
         db.execute(_RAISE_FLOORS.format(floors))
     owners = {name: replace(owner, floors=()) for name, owner in layout.owners.items()}
-    return Change(replace(layout, owners=owners))
+    return LayoutChange(replace(layout, owners=owners))
 
 
 def _delete_duplicates(file: StateFile, number: int, db: DuckDBPyConnection) -> None:

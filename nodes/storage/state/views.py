@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
     from bus_kv.protocol.sql import Condition, Scan
-    from nodes.storage.state.layout import Segment
+    from nodes.storage.state.layout import StateSegment
 
 PIECE_BYTES = 16 << 20
 PIECE_ROWS = 8 * ROW_GROUP_ROWS
@@ -91,7 +91,7 @@ class Scans:
             for segment in self._layout.scope(group).segments:
                 yield from self._read_segment(group, own, segment, scan)
 
-    def _read_segment(self, group: str, own: Sequence[ShardBounds], segment: Segment, scan: Scan) -> Iterator[Any]:
+    def _read_segment(self, group: str, own: Sequence[ShardBounds], segment: StateSegment, scan: Scan) -> Iterator[Any]:
         view, columns, conditions = scan["view"], scan["columns"], scan["conditions"]
         mark, ranges = self._marks[group], self._layout.owners[group].spaces[segment.space]
         shards = _wanted(_clipped(own, ranges), group, view, conditions)
@@ -133,7 +133,9 @@ class Scans:
         has_table = scalar(self._db, "SELECT count(*) FROM duckdb_tables() WHERE table_name = 'large'")
         return bool(has_table and self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
 
-    def _pieces(self, view: str, segment: Segment, has_values: bool, shards: Sequence[ShardBounds]) -> Iterator[str]:
+    def _pieces(
+        self, view: str, segment: StateSegment, has_values: bool, shards: Sequence[ShardBounds]
+    ) -> Iterator[str]:
         """Yield conditions that divide the rows of the segment's space into pieces."""
         if view in ("oplog", "txns"):
             lots = self._db.execute(
@@ -210,7 +212,7 @@ def _are_few_keys(shards: Sequence[ShardBounds]) -> bool:
     return len(shards) <= INDEXED_KEYS_MAX and all(s.end == s.start + b"\0" for s in shards)
 
 
-def _in_shards(view: str, shards: Sequence[ShardBounds], segment: Segment, own: Ranges) -> str:
+def _in_shards(view: str, shards: Sequence[ShardBounds], segment: StateSegment, own: Ranges) -> str:
     """Return the condition for the rows of these shards."""
     if _are_few_keys(shards):  # this form uses the index
         return f"key IN ({', '.join([blob(shard.start) for shard in shards])})"

@@ -14,7 +14,7 @@ from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.expiry import Expiry
-from nodes.kv.scan import Scans
+from nodes.kv.scan import PageReader
 from nodes.kv.table import is_expired
 from tests.support.store import Alone
 
@@ -38,7 +38,7 @@ def found(alone: Alone) -> int:
 
 def scanned(alone: Alone, **fields: Any) -> list[bytes]:
     pages: list[Any] = []
-    Scans(alone.store, lambda: 0).scan(ScanRequest("default", None, **fields), pages.append)
+    PageReader(alone.store, lambda: 0).scan(ScanRequest("default", None, **fields), pages.append)
     return [item["key"] for item in pages[0]["items"]]
 
 

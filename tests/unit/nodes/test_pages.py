@@ -17,7 +17,7 @@ from bus_kv.protocol.shard_map import to_document
 from nodes.gateway.pages import Page
 from nodes.groups.requests import add_prefixes, strip_prefixes
 from nodes.kv.request import Request
-from nodes.kv.scan import EXPORTS_MAX, Scans
+from nodes.kv.scan import EXPORTS_MAX, PageReader
 from tests.support.gateway import GROUP, MEMBERS, Gateway
 from tests.support.maps import PREFIX, a_group, a_map, a_shard
 from tests.support.state import puts, tokens
@@ -79,7 +79,7 @@ def test_imports_share_a_message_only_if_they_fit() -> None:
 
 def test_a_group_queues_a_limited_number_of_exports() -> None:
     alone, answers = Alone(), list[Any]()
-    scans, request = Scans(alone.store, lambda: 0), ScanRequest("default", None, export=((0, 0), (0, 0)))
+    scans, request = PageReader(alone.store, lambda: 0), ScanRequest("default", None, export=((0, 0), (0, 0)))
     for _ in range(EXPORTS_MAX + 1):
         scans.export(request, answers.append)
     assert [type(answer) for answer in answers] == [Overloaded]

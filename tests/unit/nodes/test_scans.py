@@ -11,7 +11,7 @@ from bus_kv.core.disk import Lookup
 from bus_kv.protocol.ranges import key_in, position_of, prefix_of
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv import scan
-from nodes.kv.scan import Scans
+from nodes.kv.scan import PageReader
 from tests.support.store import OnDisk
 
 KEYS = [b"key%05d" % i for i in range(2000)]
@@ -20,7 +20,7 @@ EVERYTHING = ScanRequest("default", None, b"", None, 10)
 
 def start(rig: OnDisk, request: ScanRequest) -> list[Any]:
     pages: list[Any] = []
-    Scans(rig.store, lambda: 0).scan(request, pages.append)
+    PageReader(rig.store, lambda: 0).scan(request, pages.append)
     return pages
 
 

@@ -15,7 +15,7 @@ from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
-from nodes.kv.scan import Scans
+from nodes.kv.scan import PageReader
 from nodes.kv.store import Recovered
 from nodes.replica import delete_prefix_batch, delete_prefix_result
 from tests.simulation.simulator.state import Group
@@ -55,7 +55,7 @@ class Side(Alone):
 
     def page(self, request: ScanRequest) -> Any:
         pages: list[Any] = []
-        Scans(self.store, lambda: 0).scan(request, pages.append)
+        PageReader(self.store, lambda: 0).scan(request, pages.append)
         self.work()
         return pages[0]
 
