@@ -40,7 +40,7 @@ class PendingCall(Retried):
     """The node that the caller named, if any."""
     to_coordinator: bool = False
     is_resolving: bool = False
-    """Whether the call repeats an unfinished write to learn its outcome (C11)."""
+    """Whether the call repeats an unfinished write to learn its outcome. Later writes wait for that (C11)."""
     collector: Collector | None = None
     """Set if the call is atomic and went directly to its group."""
     is_cancelled: bool = False
@@ -122,7 +122,7 @@ class PendingCall(Retried):
             fields = decode_cbor(self.slices)
         if "code" in fields:
             return from_body(fields)
-        if "results" in fields:  # each refusal says nothing about an earlier attempt without a reply (C5)
+        if "results" in fields:  # a refusal says nothing about an earlier attempt without a reply (C5)
             results = fields["results"]
             fields["results"] = [self.final_error(from_body(r)).to_body() if "code" in r else r for r in results]
         return fields

@@ -618,7 +618,7 @@ class Client(Administration):
         return await read_snapshot(self, names, keyspace, timeout_s) if names else []
 
     def leave_transaction(self, keyspace: str, operations: list[Body], request_id: str) -> None:
-        """Record that a transaction that was sent in pieces has an unknown outcome (C11). For internal use."""
+        """Make later writes wait for a transaction in pieces whose outcome is unknown (C11). For internal use."""
         self._session.leave_transaction(keyspace, operations, request_id)
 
     # ---- raw requests ----

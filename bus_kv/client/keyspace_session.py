@@ -1,6 +1,6 @@
-"""The session of a user who has the rights of one keyspace (C12).
+"""The session of a user who has the rights of one keyspace. Its map holds only that keyspace.
 
-It sends the same messages as any session, on the subjects that end with the keyspace. Its map holds only that keyspace.
+It sends the same messages as any session, but only on the subjects that end with the keyspace (C12).
 """
 
 from __future__ import annotations

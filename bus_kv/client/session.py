@@ -43,6 +43,13 @@ MAP_FRESH_NS = 100 * MILLISECOND_NS
 
 
 class Session(Router):
+    """Owns one client id with its request numbers, the client's shard map, and its calls and unfinished writes.
+
+    The caller validates the arguments of `get`, `write` and `submit_many`, and makes the driver take a turn after each
+    operation or call. `on_outcomes` then receives each handle with its outcome exactly once. Writes to a key take
+    effect in call order, even after a cancellation (C11). After an exception, the caller continues with `successor`.
+    """
+
     has_deferred = False
 
     def __init__(
@@ -285,7 +292,7 @@ class Session(Router):
         for call in self._call_retries.pop_due(now_ns):
             self._send_call(call, now_ns)
 
-    # ---- the shard map (C6) ----
+    # ---- the shard map: follow its events, and read it again after a missed one (C6) ----
 
     @property
     def _keyspaces(self) -> Mapping[str, Keyspace]:
@@ -491,7 +498,7 @@ class Session(Router):
         self.outstanding -= 1
         self._deliver((call.handle,), (outcome,))
 
-    # ---- unfinished writes (C11); see unfinished.py ----
+    # ---- unfinished writes, for which later writes of their keys wait (C11); see unfinished.py ----
 
     def cancel_write(self, handle: Any, keyspace: str, key: bytes) -> None:
         """Stop retrying a write whose caller was cancelled. Later writes of the key wait until it is resolved."""

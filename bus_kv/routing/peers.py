@@ -29,7 +29,7 @@ class PeerState:
     is_silent: bool = False
     """Whether it timed out as a primary. "No responders" does not count, because that costs no waiting."""
     avoid_until_ns: int = 0
-    """Time before which no strategy chooses it (C7). A reply resets this to 0."""
+    """Time before which no strategy chooses it, because it was silent (C7). A reply resets this to 0."""
     next_report_ns: int = 0
     """Earliest time for the next suspect event about it."""
 

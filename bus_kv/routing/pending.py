@@ -227,7 +227,7 @@ class Lane:
         return self.route.kind == READS and self.route.level == "one"
 
     def due(self, now_ns: int, knobs: Knobs) -> int:
-        """Return how many waiting operations a client should send now (C2).
+        """Return how many waiting operations a client should send now. A lone call goes at once (C2).
 
         A message costs as much as dozens of operations, so operations gather while a reply is expected soon. A large
         load is split into two messages: the nodes work on one while the client prepares the other.

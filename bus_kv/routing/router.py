@@ -6,8 +6,7 @@ The client's `Session` and a node's `Gateway` are routers. The rules C1–C12 ar
 2. At the end of the turn, `send` turns the lanes into `PendingBatch`es and sends one message to each node.
 3. `on_response` matches replies to batches. It reports each outcome with the handle that the caller passed in.
 
-The rest of the file handles failures. A retry uses the current map and the original request numbers, so the group
-executes each operation once (C1).
+The rest of the file handles failures.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
 from bus_kv.protocol.events import SuspectEvent
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
-from bus_kv.protocol.replies import GroupReply
+from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
 from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
@@ -66,6 +65,14 @@ ABANDONED_MESSAGES_MAX = 1024
 
 
 class Router:
+    """Owns each accepted operation until it has an outcome. It does no I/O and reads no clock.
+
+    The owner calls `send` at the end of each turn, and `on_response`, `on_deadline` and `on_map` for these events.
+    Each handle is reported exactly once: with its result, or with an error that says whether the operation may have
+    been applied (C4). A retry uses the current map and the original request numbers, so the group executes each
+    operation once (C1).
+    """
+
     map: ShardMap | None = None
 
     def __init__(
@@ -288,8 +295,9 @@ class Router:
             elif pending.query is not None:
                 replies[pending] = pending.query.read(fields)
             else:
-                pending.replied_by = str(fields.get("node", pending.node))
-                reply = b.decode_batch_reply(fields["batch"], len(pending.handles))
+                answer: ColumnarReply = fields
+                pending.replied_by = str(answer.get("node", pending.node))
+                reply = b.decode_batch_reply(answer["batch"], len(pending.handles))
                 replies[pending] = reply, self._results(pending, reply)
         return replies, max(0, *[fields.get("map_version", 0) for fields in encoded])
 
@@ -407,7 +415,7 @@ class Router:
         self._on_failure(pending, self._unavailable(pending.group, reason), now_ns)
 
     def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
-        if pending.to_any_replica and failure.refreshes_map:  # fall back to the primary (C7)
+        if pending.to_any_replica and failure.refreshes_map:  # a refused get at ONE goes to the primary (C7)
             pending.to_any_replica = False
             return self._dispatch(pending, now_ns)
         if isinstance(failure, ValueTooLarge | MalformedRequest) and (halves := pending.halves()):
@@ -446,7 +454,7 @@ class Router:
             return ShardUnavailable(reason or "the cluster does not answer; is it running?")
         up = members_up(group, map)
         if up < len(group.members) and up < (floor := floors_in(group, map)[0]):
-            return ShardUnavailable(below_floor(group, map, floor))  # no takeover will come (R13)
+            return ShardUnavailable(below_floor(group, map, floor))  # no primary may serve below its floor (R13)
         if group.state is not GroupState.ACTIVE:
             reason = reason or f"group {id} is {group.state}"
         reason = reason or f"{group.primary}, the primary of group {id}, does not answer"
@@ -485,7 +493,7 @@ class Router:
             self._refresh_map(now_ns, from_store=True)
             self._retry_later(pending, ShardUnavailable("no shards exist yet"), now_ns)
 
-    # ---- timeouts, silent primaries and map changes (C8) ----
+    # ---- timeouts and map changes; a silent primary is reported, and gets one batch at a time (C8) ----
 
     def next_deadline_ns(self) -> int:
         return self.timers.next_ns

@@ -61,6 +61,12 @@ class Caller:
 
 
 class Gateway(Router):
+    """Owns the routed requests of this node from their arrival to their one reply, and limits how many there are.
+
+    The node sets `start_transaction` and `start_alone` before the first request. A write without a request_id gets one
+    of the node's, so the gateway's own retries are safe. OVERLOADED is passed on at once, and lowers the limit.
+    """
+
     def __init__(self, node: Context, requests: Requests) -> None:
         super().__init__(
             node.config.id,

@@ -64,7 +64,7 @@ class Page:
             return None
         found = [s for s in map.stretches(request.keyspace) if _overlap(s, request)]
         if request.erase is not None:
-            # The group of a deleted shard may have evaluated this request already (H8).
+            # Only the group that had a deleted shard recognizes a repeat of this request (H8).
             was = [w for w in map.was if w.keyspace == request.keyspace and _overlap(w, request)]
             if found != self._stretches:  # keys may have moved to a group that had none
                 self._stretches, self._empty = found, set()

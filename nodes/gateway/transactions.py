@@ -134,6 +134,12 @@ class _Commit:
 
 
 class Transactions(TimedComponent):
+    """Drives transactions, and finishes the abandoned ones of the groups whose primary is this node.
+
+    `start` replies exactly once. Nothing here is durable: holds and decisions are in the groups' logs, so the loss of
+    this node loses no outcome. For that, the node must call `watch` for each replica that has changed.
+    """
+
     def __init__(self, node: Context, gateway: Gateway) -> None:
         super().__init__(node)
         self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
@@ -201,7 +207,7 @@ class Transactions(TimedComponent):
         return _Commit(txn, step, at_home, [*held.values()], [{}] * len(batch))
 
     def _check_floor(self, group: Group, keyspace: str) -> None:
-        """Refuse at once what a group would refuse (R13). Each hold would have to be settled when the group is back."""
+        """Refuse at once if a group has fewer disks than its floor (R13). Each hold would have to be settled later."""
         map, floor = self._node.map, floor_of(keyspace, group, self._node.map)
         returned = sum([member.node in self._node.returned for member in group.members])
         if members_up(group, map) + returned < floor:
@@ -351,7 +357,7 @@ class Transactions(TimedComponent):
         return self._settle(attempt, commit=winner == attempt.step.attempt)
 
     def _restart(self, attempt: _Commit) -> None:
-        """Plan again because a key has moved (T7). The holds are dropped now, since a hand-over may wait for them."""
+        """Plan again because a key has moved. The holds are dropped now, since a hand-over waits for them (T7)."""
         node, txn = self._node, attempt.txn
         node.fetch_map()
         if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:
@@ -511,10 +517,11 @@ class Transactions(TimedComponent):
     # ---- addressing groups ----
 
     def _current_home(self, step: Step) -> tuple[GroupId, QualifiedKey | None]:
-        """Return the group that knows the transaction's request id, and the home key unless its shard is deleted (T5).
+        """Return the group that knows the transaction's request id, and the home key unless its shard is deleted.
 
-        The id moves with the home key, and stays in the group that deletes the key's shard. After the dedup window a
-        deleted range may be created in any group, so an old hold queries its original home.
+        Only that group may decide about a hold (T5). The id moves with the home key, and stays in the group that
+        deletes the key's shard. After the dedup window a deleted range may be created in any group, so an old hold
+        queries its original home.
         """
         map, (name, key), original = self._node.map, step.home, step.groups[0]
         shard = map.shard_of(name, key)

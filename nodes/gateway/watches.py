@@ -114,6 +114,11 @@ class _Wait:
 
 
 class Watches:
+    """Owns the polls of this node, each until its one reply. All lasting state of a watch is in the client's cursor.
+
+    A reply has only committed changes, in order per key (W1). A gap ends the watch with CURSOR_TOO_OLD (W3).
+    """
+
     is_busy = False
 
     def __init__(self, node: Context, requests: Requests) -> None:

@@ -112,6 +112,11 @@ _FIELDS = {*_FORMS, *_OPTIONS, *CommonFields.__struct_fields__}
 
 
 class Requests:
+    """Admits batches and queries to the replicas, and encodes, counts and sends each reply to a client.
+
+    A replica gets only valid requests, whose keys are tokens. The node calls `take_replies` at the end of a turn.
+    """
+
     def __init__(self, node: Context, slices: Slices) -> None:
         self._node, self.slices = node, slices
         self.operations = 0
@@ -242,7 +247,7 @@ class Requests:
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
             if keyspace in node.map.reveal_targets and _deletes(request):
-                # A delete_prefix skips the ranges that its group has lost (S7).
+                # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
             self._check_floor(replica.log, keyspace, request)
             add_prefixes(request, keyspace, node.map.keyspaces)

@@ -64,14 +64,14 @@ class SubjectScope(NamedTuple):
                 raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
 
     def check(self, keyspaces: Iterable[str], has_writes: bool) -> None:
-        """Check operations on these keyspaces (K1, K2). Raises Forbidden."""
+        """Refuse other keyspaces (K1), and writes on a read-only subject (K2). Raises Forbidden."""
         self._check_keyspaces(keyspaces)
         self._check_writes(has_writes)
 
     def check_batch(self, batch: Batch) -> None:
         """Check a validated columnar batch. Raises Forbidden."""
         self.check(batch.keyspaces, batch.has_writes)
-        # A step acts on the transaction that it names, whatever the keyspace of its key (K3).
+        # Steps are refused (K3): each acts on the transaction that it names, whatever the keyspace of its key.
         has_abort_step = ABORT in batch.kinds and any(
             kind == ABORT and value is not None for kind, value in zip(batch.kinds, batch.values, strict=False)
         )
@@ -87,7 +87,7 @@ class SubjectScope(NamedTuple):
         if has_writes and self.is_read_only:
             raise Forbidden(f"a subject that ends with .{READ_ONLY} accepts only reads")
 
-    # ---- replies that describe the cluster (K4) ----
+    # ---- replies that describe the cluster omit the other keyspaces (K4) ----
 
     def filter_map(self, public: PublicMap) -> PublicMap:
         """Remove the other keyspaces from the reply to `map`. Their shard bounds are keys."""

@@ -198,7 +198,7 @@ class Loader:
         resume: Callable[[DiskRuns | str], None],
         is_open: Callable[[], bool],
     ) -> None:
-        """Load the runs that the batch may repeat (R6).
+        """Load the runs that the batch may repeat, because a repeat gets the first result (R6).
 
         The query covers all operations, because more runs may leave memory meanwhile. Each query scans a table, so one
         is in flight, and the requests that arrive meanwhile share the next.

@@ -109,7 +109,7 @@ class Request(Struct):
 
 
 def mark_quorum_only(reply: BatchReply, reason: str) -> BatchReply:
-    """Report CONSISTENCY_NOT_MET for each applied write of a batch at ALL (R4)."""
+    """Report CONSISTENCY_NOT_MET for each applied write, because ALL needs every member (R4)."""
     for i, outcome in enumerate(reply.outcomes):
         version = reply.version(i)
         if outcome in APPLIED and version is not None:

@@ -345,7 +345,7 @@ class Evaluator:
             if self.batch is not self._original:  # a command's result may not fit into the entry
                 self.batch.values[i] = self._original.values[i] if self._original.values else None
 
-    # ---- repeated requests (R6) ----
+    # ---- repeated requests get the first result (R6) ----
 
     def _see_copy(self, i: int, digests: bytes) -> None:
         """Make the operation a repeat if an earlier one of this batch has its identity."""
@@ -395,7 +395,7 @@ class Evaluator:
         return self._fail([i], OutcomeUnknown(message, retriable=False))
 
     def _repeat_decision(self, digests: bytes) -> None:
-        """Return the existing decision of a transaction (T3). Its keys may have been in other groups at the time."""
+        """Return the one decision of a transaction (T3) again. Its keys may have been in other groups at the time."""
         batch, first = self.batch, self.seen.get(0)
         unsettled = self._locks.decision_of(batch)
         if unsettled is not None:
