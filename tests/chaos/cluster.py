@@ -16,7 +16,7 @@ from bus_kv.client.admin import why_not_settled
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
 from bus_kv.local.nats_program import NatsServerError
-from bus_kv.local.nats_server import NatsCluster, NatsServer
+from bus_kv.local.nats_server import NatsServer
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, to_document
 from bus_kv.runtime.connection import ConnectOptions
@@ -26,6 +26,7 @@ from tests.chaos.disks import Disks
 from tests.chaos.history import group_of, hot_key
 from tests.chaos.link import Link
 from tests.chaos.map_events import MapEvents
+from tests.support.nats_cluster import NatsCluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from nats.js.errors import APIError
 
-from bus_kv.local.nats_server import NatsCluster
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.tools.cli.publisher import Publication, Publisher
 from tests.support.cluster import Bus, flush, unique, until
 from tests.support.command import DEADLINE_S
+from tests.support.nats_cluster import NatsCluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

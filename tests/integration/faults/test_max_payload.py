@@ -12,11 +12,12 @@ import pytest
 import bus_kv
 from bus_kv.errors import BusKVError, ValueTooLarge
 from bus_kv.knobs import Knobs
-from bus_kv.local.nats_server import NatsCluster, NatsServer, read_info
+from bus_kv.local.nats_server import NatsServer, read_info
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli.publisher import Publication, Publisher
 from tests.support.cluster import Bus, Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S
+from tests.support.nats_cluster import NatsCluster
 from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:

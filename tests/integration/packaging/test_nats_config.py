@@ -10,10 +10,11 @@ import pytest
 from nats.js.errors import APIError
 
 from bus_kv.local.nats_program import NatsServerError, find_nats_server, server_version
-from bus_kv.local.nats_server import NatsCluster, NatsServer, next_free_port
+from bus_kv.local.nats_server import NatsServer, next_free_port
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode, until
 from tests.support.nats import greeting
+from tests.support.nats_cluster import NatsCluster
 
 NATS_CONF = Path(__file__).parents[3] / "nats.conf"
 

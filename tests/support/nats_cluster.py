@@ -1,0 +1,77 @@
+"""Several local NATS servers, for tests and benchmarks."""
+
+import asyncio
+import contextlib
+import json
+import socket
+from pathlib import Path
+from typing import Self
+
+from bus_kv.local.nats_program import Version
+from bus_kv.local.nats_server import NatsServer
+
+_HOST = "127.0.0.1"
+
+
+class NatsCluster:
+    """Local NATS servers that form a JetStream cluster."""
+
+    def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True) -> None:
+        ports = free_ports(size)
+        routes = [f"nats://{_HOST}:{port}" for port in ports]
+        self.servers = [
+            NatsServer(folder / f"nats-{i}", extra=_route_config(f"nats-{i}", port, routes), sync_always=sync_always)
+            for i, port in enumerate(ports, 1)
+        ]
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await self.stop()
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        return tuple(server.url for server in self.servers)
+
+    @property
+    def version(self) -> Version:
+        return self.servers[0].version
+
+    @property
+    def pids(self) -> dict[str, int]:
+        """Process ids by server name."""
+        return {server.name: server.pid for server in self.servers}
+
+    async def start(self) -> None:
+        """Start all servers. JetStream elects its leader after this returns. Raises NatsServerError."""
+        try:
+            for server in self.servers:
+                await server.start()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        await asyncio.gather(*(server.stop() for server in self.servers))
+
+
+def free_ports(count: int) -> list[int]:
+    """Pick ports for the servers of a cluster, which must know all of them before they start."""
+    with contextlib.ExitStack() as stack:
+        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for probe in probes:
+            probe.bind((_HOST, 0))
+        return [probe.getsockname()[1] for probe in probes]
+
+
+def _route_config(name: str, port: int, routes: list[str]) -> str:
+    return f"""\
+server_name: {name}
+cluster {{
+  name: bus_kv
+  listen: "{_HOST}:{port}"
+  routes: {json.dumps(routes)}
+}}
+"""
