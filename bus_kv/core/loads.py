@@ -16,7 +16,7 @@ MEASURED_SHARE = 0.4
 
 
 @dataclass(slots=True)
-class Load:
+class MeasuredLoad:
     keys: int = 0
     bytes: int = 0
     operations_s: float | None = None
@@ -34,24 +34,24 @@ class Load:
 class Loads:
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
-        self._by_group: dict[str, Load] = {}
-        self._by_shard: dict[str, dict[str, Load]] = {}
+        self._by_group: dict[str, MeasuredLoad] = {}
+        self._by_shard: dict[str, dict[str, MeasuredLoad]] = {}
         """Group -> shard -> load. The empty id stands for all shards that the primary has not reported."""
         self._shards: dict[str, dict[str, Shard]] = {}
         """Group -> its shards in the map at the time of the last report."""
         self._created: dict[str, int] = {}
 
-    def of(self, group: str) -> Load | None:
+    def of(self, group: str) -> MeasuredLoad | None:
         """Return a group's load, or None until its primary has reported."""
         return self._by_group.get(group)
 
-    def current(self, group: str, map: ShardMap) -> Load | None:
+    def current(self, group: str, map: ShardMap) -> MeasuredLoad | None:
         """Return a group's load, or None until its primary has counted the shards that it has in this map."""
         reported = self._shards.get(group)
         is_current = reported is not None and [*reported.values()] == map.shards_of(group)
         return self.of(group) if is_current else None
 
-    def of_shard(self, shard: Shard) -> Load | None:
+    def of_shard(self, shard: Shard) -> MeasuredLoad | None:
         """Return a shard's load, or None until the primary has counted it with its current bounds."""
         if not _is_same(self._shards.get(shard.group, {}).get(shard.id), shard):
             return None
@@ -65,7 +65,7 @@ class Loads:
                 if self._created.get(group.id) != group.created:
                     self._forget(group.id)  # a deleted group had the same id
                     self._created[group.id] = group.created
-                load = self._by_group.setdefault(group.id, Load())
+                load = self._by_group.setdefault(group.id, MeasuredLoad())
                 counter = beat.run, report.epoch
                 self._record(load, (report.keys, report.bytes, report.operations), counter, now_ns)
                 if report.shards is not None and beat.map_version >= map.map_version:
@@ -83,9 +83,9 @@ class Loads:
         """Reset the loads of the shards that have new bounds or came from another group."""
         if self.current(group, map) is not None:
             return
-        before, loads = self._shards.get(group, {}), self._by_shard.setdefault(group, {"": Load()})
+        before, loads = self._shards.get(group, {}), self._by_shard.setdefault(group, {"": MeasuredLoad()})
         now = self._shards[group] = {shard.id: shard for shard in map.shards_of(group)}
-        loads |= {id: Load() for id, shard in now.items() if not _is_same(before.get(id), shard)}
+        loads |= {id: MeasuredLoad() for id, shard in now.items() if not _is_same(before.get(id), shard)}
 
     def _record_shards(
         self, group: str, reported: dict[str, tuple[int, int, int]], counter: tuple[Run, int], now_ns: int
@@ -95,7 +95,9 @@ class Loads:
         for id, load in loads.items():
             self._record(load, reported.get(id, (0, 0, 0)), counter, now_ns)
 
-    def _record(self, load: Load, reported: tuple[int, int, int], counter: tuple[Run, int], now_ns: int) -> None:
+    def _record(
+        self, load: MeasuredLoad, reported: tuple[int, int, int], counter: tuple[Run, int], now_ns: int
+    ) -> None:
         load.keys, load.bytes, count = reported
         if load.counter == counter and load.count <= count:
             passed_s = (now_ns - load.at_ns) / SECOND_NS

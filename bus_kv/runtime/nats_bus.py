@@ -113,7 +113,7 @@ async def _timeout(timeout_s: float) -> AsyncIterator[Callable[[], None]]:
             raise_if_cancelled()
 
 
-class Message(NamedTuple):
+class NatsMessage(NamedTuple):
     subject: str
     reply: str
     data: bytes
@@ -438,13 +438,13 @@ class NatsBus:
         return subscription
 
     def subscribe(
-        self, subject: str, on_message: Callable[[Message], object], is_optional: bool = False
+        self, subject: str, on_message: Callable[[NatsMessage], object], is_optional: bool = False
     ) -> Subscription:
         """Like `listen`, for a callback that takes one message."""
 
         def on_messages(messages: Messages) -> None:
             name, reply = messages.subject.decode(errors="replace"), messages.replies[0].decode(errors="replace")
-            on_message(Message(name, reply, messages.bodies[0], messages.headers.get(0)))
+            on_message(NatsMessage(name, reply, messages.bodies[0], messages.headers.get(0)))
 
         return self.listen(subject, on_messages, is_optional=is_optional)
 

@@ -17,7 +17,7 @@ from bus_kv.subjects import QUEUE
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from bus_kv.runtime.nats_bus import Message, NatsBus
+    from bus_kv.runtime.nats_bus import NatsBus, NatsMessage
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Service:
             for suffix in ("", f".{self._info.name}", f".{self._info.name}.{self._info.id}"):
                 self._bus.subscribe(f"$SRV.{verb}{suffix}", partial(self._reply, verb))
 
-    def _reply(self, verb: str, message: Message) -> None:
+    def _reply(self, verb: str, message: NatsMessage) -> None:
         info = self._info
         version = info.version.replace(".dev", "-dev")  # NATS tools accept only SemVer
         reply: dict[str, object] = {

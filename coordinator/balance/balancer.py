@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from bus_kv.core.loads import Load, Loads
+from bus_kv.core.loads import Loads, MeasuredLoad
 from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep
 from bus_kv.protocol.messages.base import Ask, Refused, bind
@@ -194,7 +194,7 @@ class AutoBalancer:
         if self._splits or self._merges:
             view.requests.changes[_CHANGE] = self._changed
 
-    def _oversized(self, loads: dict[str, Load], map: ShardMap, settings: Settings) -> list[Split]:
+    def _oversized(self, loads: dict[str, MeasuredLoad], map: ShardMap, settings: Settings) -> list[Split]:
         view, bytes_max, load_max = self._view, settings.split_mb << 20, settings.split_load
         hot = [id for id, load in loads.items() if 0 < load_max < (load.operations_s or 0)]
         view.work.delays.observe("hot shard", hot, self._knobs.split_load_s)
@@ -202,7 +202,7 @@ class AutoBalancer:
         splits += [Split(id, by_load=True) for id in view.work.delays.sustained("hot shard")]
         return [s for s in splits if may_split(map.shards[s.shard], s.by_load, view)]
 
-    def _small(self, loads: dict[str, Load], map: ShardMap, settings: Settings) -> list[tuple[Shard, Shard]]:
+    def _small(self, loads: dict[str, MeasuredLoad], map: ShardMap, settings: Settings) -> list[tuple[Shard, Shard]]:
         """Return the automatically split neighbours in one group that were small and idle for `tidy_after_s`."""
         pairs = {
             right.id: (left, right)
@@ -259,7 +259,7 @@ class AutoBalancer:
         return map
 
 
-def _are_small(left: Load | None, right: Load | None, settings: Settings) -> bool:
+def _are_small(left: MeasuredLoad | None, right: MeasuredLoad | None, settings: Settings) -> bool:
     if left is None or right is None or left.operations_s is None or right.operations_s is None:
         return False
     is_hot = 0 < SMALL * settings.split_load <= left.operations_s + right.operations_s
@@ -300,20 +300,20 @@ class _ForecastLoads(Loads):
         self.shards = {id: load for id, s in map.shards.items() if (load := real.of_shard(s))}
         self.late = {id for id in map.groups if map.shards_of(id) and not real.current(id, map)}
 
-    def of(self, group: str) -> Load | None:
+    def of(self, group: str) -> MeasuredLoad | None:
         return self.groups.get(group)
 
-    def current(self, group: str, map: ShardMap) -> Load | None:
+    def current(self, group: str, map: ShardMap) -> MeasuredLoad | None:
         del map
         return None if group in self.late else self.of(group)
 
-    def of_shard(self, shard: Shard) -> Load | None:
+    def of_shard(self, shard: Shard) -> MeasuredLoad | None:
         return self.shards.get(shard.id)
 
-    def sum_of(self, shards: Iterable[str]) -> Load:
+    def sum_of(self, shards: Iterable[str]) -> MeasuredLoad:
         loads = [self.shards[id] for id in shards if id in self.shards]
         rate = sum([load.operations_s or 0 for load in loads])
-        return Load(sum([load.keys for load in loads]), sum([load.bytes for load in loads]), rate)
+        return MeasuredLoad(sum([load.keys for load in loads]), sum([load.bytes for load in loads]), rate)
 
 
 class Forecast:
@@ -362,7 +362,7 @@ class Forecast:
         self.work += len(self.map.shards)
 
     def _bytes(self, group: str) -> int:
-        return (self._loads.of(group) or Load()).bytes
+        return (self._loads.of(group) or MeasuredLoad()).bytes
 
     def _finish(self, group: Group) -> None:
         members, primary = (*group.members, *group.learners), group.primary
@@ -397,8 +397,8 @@ class Forecast:
         self.steps.append(RebalanceStep("split", shard=shard.id))
         (name, number), whole = next_name(shard.keyspace, self.map), self._loads.shards[shard.id]
         rate = whole.operations_s and whole.operations_s / 2
-        half = self._loads.shards[name] = Load(whole.keys // 2, whole.bytes // 2, rate)
-        self._loads.shards[shard.id] = Load(whole.keys - half.keys, whole.bytes - half.bytes, rate)
+        half = self._loads.shards[name] = MeasuredLoad(whole.keys // 2, whole.bytes // 2, rate)
+        self._loads.shards[shard.id] = MeasuredLoad(whole.keys - half.keys, whole.bytes - half.bytes, rate)
         self._put_shards([replace(shard, id=name)])
         self.map = replace(self.map, last_epoch=number)
         if by_load:

@@ -13,7 +13,7 @@ from nodes.status.heartbeats import heartbeat_of
 from nodes.status.readiness import why_not_ready
 
 if TYPE_CHECKING:
-    from bus_kv.core.loads import Load
+    from bus_kv.core.loads import MeasuredLoad
     from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
     from bus_kv.protocol.public_map import ShardStatus
     from bus_kv.protocol.shard_map import Group, Member, Node
@@ -250,7 +250,7 @@ def _shard_stats(node: Context, beats: Beats) -> list[ShardStats]:
     return shards
 
 
-def _rate(load: Load | None) -> float | None:
+def _rate(load: MeasuredLoad | None) -> float | None:
     return None if load is None or load.operations_s is None else round(load.operations_s, 1)
 
 

@@ -16,7 +16,7 @@ from bus_kv.core.machine import Responded
 from bus_kv.runtime import nats_client
 from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.nats_bus import BusError, Message, NatsBus
+from bus_kv.runtime.nats_bus import BusError, NatsBus, NatsMessage
 from tests.chaos.link import Link
 from tests.support.cluster import until
 from tests.support.command import DEADLINE_S
@@ -35,7 +35,7 @@ class Listener:
         self.heard: asyncio.Queue[bytes] = asyncio.Queue()
         self.bus = NatsBus(ConnectOptions(servers=(url,)), self.restored.set)
 
-    def on_message(self, message: Message) -> None:
+    def on_message(self, message: NatsMessage) -> None:
         self.heard.put_nowait(message.data)
 
     def abort(self) -> None:

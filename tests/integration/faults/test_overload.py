@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.nats_bus import Message, NatsBus
+from bus_kv.runtime.nats_bus import NatsBus, NatsMessage
 from tests.support.cluster import cluster_on
 from tests.support.command import DEADLINE_S
 from tests.support.load import Report, run_load
@@ -41,7 +41,7 @@ def test_a_flooded_connection_lets_the_event_loop_serve_the_others(nats_url: str
     async def scenario() -> None:
         bus, is_done = NatsBus(ConnectOptions(servers=(nats_url,))), asyncio.Event()
 
-        def on_message(_: Message) -> None:
+        def on_message(_: NatsMessage) -> None:
             if not passes[-1]:
                 asyncio.get_running_loop().call_soon(passes.append, 0)
             passes[-1] += 1
