@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.status import Health
     from nodes.context import Component, NodeConfig
     from nodes.replica import Replica
+    from nodes.status.heartbeats import Beats
 
     Reply = Callable[[dict[str, Any] | BusKVError], None]
 
@@ -98,6 +99,13 @@ SHARE_INTERVAL_NS = 100 * MILLISECOND_NS
 
 
 class NodeMachine(Context):
+    """Owns a node's replicas and components, and routes events to them. It does no I/O (bus_kv/core/machine.py).
+
+    The process restores the map and the replicas, and then calls `start`. The driver must perform each turn's effects
+    in order, complete appends in order, and answer every disk query. In return, the machine reports no promise and no
+    log entry as durable before its `AppendCompleted`.
+    """
+
     def __init__(self, config: NodeConfig, knobs: Knobs) -> None:
         super().__init__(config, knobs)
         self._map_reader = MapReader(self)
@@ -426,16 +434,17 @@ class NodeMachine(Context):
         self.now_ns = now_ns
         if self._presence.is_full:
             return reply(Overloaded("too many health requests in progress; send it again"))
-        found: dict[str, Any] = {}
+        trouble: str | None = None
+        beats: Beats | None = None
 
-        def take(name: str, value: Any) -> None:
-            found[name] = value
-            if len(found) == 2:
-                silent = self.gateway.peers.silent_groups
-                reply(views.health(self, silent, found["store"], found["nodes"]))
+        def take(result: str | Beats) -> None:
+            nonlocal trouble, beats
+            trouble, beats = (result, beats) if isinstance(result, str) else (trouble, result)
+            if trouble is not None and beats is not None:
+                reply(views.health(self, self.gateway.peers.silent_groups, trouble, beats))
 
-        self._map_reader.check(partial(take, "store"))
-        return self._presence.call_roll(partial(take, "nodes"))
+        self._map_reader.check(take)
+        return self._presence.call_roll(take)
 
     # ---- the shard map ----
 
@@ -490,7 +499,7 @@ class NodeMachine(Context):
         for replica in self.replicas.values():
             replica.log.lease.set_length(lease_length_ms(map, self.knobs))
         if self.is_running:
-            is_same = old.nodes.keys() == map.nodes.keys()  # else R4 may change for every group
+            is_same = old.nodes.keys() == map.nodes.keys()  # else the members that ALL needs may change (R4)
             groups = changed_records(old.groups, map.groups) if is_same else map.groups
             self.takeover.take_roles(groups.values())
             self._presence.on_map(map)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, NotPrimary, OutcomeUnknown, Overloaded, StaleEpoch, from_body
@@ -52,6 +52,12 @@ FETCH_TRIES = 4
 
 
 class Replica:
+    """Owns one group's log and store on this node, and serves the group's requests.
+
+    Callers get it from `Replicas.use`, so that committed entries are applied first and the end of the turn sees it.
+    Each request gets exactly one reply. A result leaves only when the request's consistency level is met.
+    """
+
     def __init__(
         self, group: Group, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered, environment: Environment
     ) -> None:
@@ -73,7 +79,7 @@ class Replica:
         """The fraction of a snapshot that has arrived."""
         self.has_deferred = False
         """Whether the last `end_turn` has left work for `run_deferred`."""
-        self.role: tuple[Any, ...] = ()
+        self.role: tuple[object, ...] = ()
         """What the node's subscriptions for this replica depend on, as of their last update."""
         self._fetched_until_ns = 0
         self._to_defer: list[Callable[[], None]] = []
@@ -128,7 +134,7 @@ class Replica:
             request.respond(failure)
 
     def _on_written(self, request: Request, reply: BatchReply, is_appended: bool) -> None:
-        """Queue the reply to a write until the log is as durable as the request asks (R3, R4)."""
+        """Hold the reply to a write: at QUORUM until W members have it (R3), at ALL until every member has (R4)."""
         log, level = self.log, request.batch.consistency
         if level == "all":
             request.reply_at_quorum = reply
@@ -323,7 +329,7 @@ class Replica:
         return self._scans.scan(query, on_page, request.deadline_ns)
 
     def _on_page(self, request: Request, level: str, losses: int, page: GroupReply | BusKVError) -> None:
-        """Send a page under the lease, or after a round (R5). `losses` is the count from before the read."""
+        """Send a page once the lease or a round confirms the epoch (R5). `losses` is the count before the read."""
         log, refusal = self.log, self.not_serving(request.epoch)
         if refusal is None and losses != self.store.ranges.losses:
             refusal = self.store.unavailable("a shard was moved or deleted")

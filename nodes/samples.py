@@ -8,24 +8,29 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from heapq import nlargest
+from itertools import takewhile
 from operator import add, itemgetter, sub
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypeVar
+
+import cbor2
 
 from bus_kv.core.counters import OK, SAMPLE_S, SAMPLES_KEPT
 from bus_kv.errors import CODES, DataError
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import shown_client
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.requests import HistoryRequest, ScanRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from bus_kv.core.counters import Durations, Endpoint
+    from bus_kv.core.samples import Estimates, Sample, SamplePage
     from bus_kv.protocol.shard_map import ShardMap
     from nodes.kv.request import Request
 
+Name = TypeVar("Name")
 INTERVAL_NS = SAMPLE_S * SECOND_NS
 PICKS_MAX = 512
 """At this number, half of an interval's picks are dropped, and operations are picked half as often."""
@@ -95,7 +100,7 @@ class Samples:
         if latencies or failed or refused:
             start_s = self.end_ns // SECOND_NS - SAMPLE_S
             served = sum([sum(counts) for counts in latencies.values()])
-            sample = {
+            sample: Sample = {
                 "time_s": start_s,
                 "latencies": latencies,
                 "failed": {**failed},
@@ -109,14 +114,14 @@ class Samples:
         while self._ring and self._ring[0][0] < oldest_s:
             self._ring.popleft()
 
-    def _estimates(self, map: ShardMap, served: int) -> dict[str, Any]:
-        """Return the busiest and slowest shards and keys, as [names…, operations, mean latency in µs], and clients.
+    def _estimates(self, map: ShardMap, served: int) -> Estimates:
+        """Return the busiest and slowest shards and keys, and the busiest clients.
 
         The picks only divide the `served` operations, so that the shares of all shards or clients add up to one.
         """
         keyspaces = {keyspace.prefix: name for name, keyspace in map.keyspaces.items()}
-        shards: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
-        keys: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
+        shards: defaultdict[str, list[int]] = defaultdict(list)
+        keys: dict[tuple[str, str, bytes], list[int]] = {}
         tokens: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
         for token, is_key, _, took_ns in self._picks:
             tokens[token, is_key].append(took_ns)
@@ -124,44 +129,37 @@ class Samples:
         for (token, is_key), latencies_ns in tokens.items():
             keyspace = keyspaces.get(token[:PREFIX_BYTES], "")
             if shard := map.shard_at(keyspace, token[PREFIX_BYTES:]):
-                shards[shard.id,] += latencies_ns
+                shards[shard.id] += latencies_ns
                 if is_key and len(latencies_ns) >= hits_min:
                     keys[keyspace, shard.id, key_in(token)] = latencies_ns
         weight = served / max(sum([len(latencies_ns) for latencies_ns in shards.values()]), 1)
 
-        def top(picked: dict[tuple[Any, ...], list[int]]) -> list[list[Any]]:
-            rows = [
-                (names, round(len(took_ns) * weight), sum(took_ns) // len(took_ns) // 1000)
-                for names, took_ns in picked.items()
-            ]
+        def top(picked: dict[Name, list[int]]) -> list[tuple[Name, int, int]]:
+            rows = [(name, round(len(ns) * weight), sum(ns) // len(ns) // 1000) for name, ns in picked.items()]
             busiest, slowest = (nlargest(TOP, rows, key=itemgetter(i)) for i in (1, 2))
-            return [[*names, *numbers] for names, *numbers in dict.fromkeys(busiest + slowest)]
+            return [*dict.fromkeys(busiest + slowest)]
 
         clients = Counter([client for _, _, client, _ in self._picks]).most_common(TOP)
         return {
             "shards": top(shards),
             "keys": [
-                [keyspace, shard, key[:KEY_BYTES_MAX], len(key), *numbers]
-                for keyspace, shard, key, *numbers in top(keys)
+                (keyspace, shard, key[:KEY_BYTES_MAX], len(key), count, mean_us)
+                for (keyspace, shard, key), count, mean_us in top(keys)
             ],
-            "clients": [[shown_client(client), round(count * served / len(self._picks))] for client, count in clients],
+            "clients": [(shown_client(client), round(count * served / len(self._picks))) for client, count in clients],
         }
 
-    def page(self, since_s: int, bytes_max: int) -> dict[str, Any]:
-        """Return the oldest samples that start at `since_s` or later. `next_s` is the `since_s` of the next page."""
-        newer = []
-        for start_s, encoded in reversed(self._ring):
-            if start_s < since_s:
-                break
-            newer.append((start_s, encoded))
-        samples: list[dict[str, Any]] = []
+    def page(self, since_s: int, bytes_max: int) -> SamplePage:
+        """Return the oldest samples that start at `since_s` or later."""
+        newer = [*takewhile(lambda sample: sample[0] >= since_s, reversed(self._ring))]
+        samples: list[Sample] = []
         room = min(bytes_max, PAGE_BYTES)
         for start_s, encoded in reversed(newer):
             if (room := room - len(encoded)) < 0 and samples:
                 return {"samples": samples, "next_s": start_s, "more": True}
-            samples.append(decode_cbor(encoded))
+            samples.append(cbor2.loads(encoded))
         return {"samples": samples, "next_s": self.end_ns // SECOND_NS - SAMPLE_S, "more": False}
 
 
-def _combined(operator: Any, counts: list[int], other: list[int] | None) -> list[int]:
+def _combined(operator: Callable[[int, int], int], counts: list[int], other: list[int] | None) -> list[int]:
     return [*counts] if other is None else [*map(operator, counts, other)]

@@ -72,7 +72,7 @@ class Append(Struct):
     """Applied in order."""
     replicas: list[ReplicaRow]
     map: dict[str, Any] | None = None
-    """The change of the shard map (R10), as `document_change` returns it."""
+    """The change of the shard map, as `document_change` returns it. This copy can restore a lost map."""
     deleted: list[str] = []
     """Groups whose entries and promises are deleted."""
     set_aside: list[str] = []
@@ -99,7 +99,10 @@ class Truncation:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRow:
-    """The durable state of a replica besides its log (R1, R7). There is one row per group."""
+    """The durable state of a replica besides its log. There is one row per group.
+
+    It must survive a restart, because a promise only grows (R1) and an epoch is opened only once (R7).
+    """
 
     group: str
     promised_epoch: int
@@ -222,9 +225,9 @@ class Mark:
     lineage: tuple[tuple[int, int], ...] = ()
     """(epoch, seq) of every opening entry up to here, in log order."""
     ranges: Ranges = NO_TOKENS
-    """The tokens that the group has (R11)."""
+    """The tokens that the group has. Keys are checked against these, never against the map (R11)."""
     ranges_version: int = 0
-    """The map version that ordered the last change of `ranges` (H2)."""
+    """The map version that ordered the last change of `ranges`. An older order is refused (H2)."""
     created: int = 0
     """The group's first epoch. It distinguishes the group from a deleted one with the same id."""
     held: bytes = b""

@@ -264,7 +264,7 @@ class Span:
     parent_id: str
     """Empty for the root of a trace."""
     start_ns: int
-    attributes: dict[str, Any]
+    attributes: Mapping[str, object]
     links: list[TraceContext] = field(default_factory=list)
     end_ns: int = 0
     failure: str = ""
@@ -329,7 +329,7 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
     """Run one turn: feed events to the machine until it is full, handle its deadline, and take its effects.
 
     The driver and the simulator both call this. `deadline_ns` is the machine's deadline after the previous turn.
-    The caller reads `now_ns` after all events in the inbox have arrived, because the read lease relies on that (RL2).
+    The caller reads `now_ns` after all events in the inbox have arrived, so no get is dated before its arrival (RL2).
     """
     while inbox.size:
         machine.step(inbox.popleft(), now_ns)

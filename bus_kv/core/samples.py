@@ -11,23 +11,32 @@ _BUCKETS = len(BOUNDS_S) + 1
 _Operations = Annotated[int, Meta(ge=1)]
 
 
-class Sample(TypedDict):
+class Estimates(TypedDict):
+    shards: list[tuple[str, _Operations, Count]]
+    """(shard, operations, mean latency in µs) of the busiest and the slowest."""
+    keys: list[tuple[str, str, bytes, Count, _Operations, Count]]
+    """(keyspace, shard, start of the key, its length, operations, mean latency in µs)."""
+    clients: list[tuple[str | None, _Operations]]
+
+
+class Sample(Estimates):
     time_s: Count
     latencies: dict[str, Annotated[list[Count], Meta(min_length=_BUCKETS, max_length=_BUCKETS)]]
     failed: dict[str, Count]
     refused: dict[str, Count]
-    shards: list[tuple[str, _Operations, Count]]
-    keys: list[tuple[str, str, bytes, Count, _Operations, Count]]
-    clients: list[tuple[str | None, _Operations]]
 
 
-class SamplesReply(TypedDict):
+class SamplePage(TypedDict):
+    samples: list[Sample]
+    next_s: Count
+    """The `since_s` of the next page."""
+    more: bool
+
+
+class SamplesReply(SamplePage):
     time_ms: Count
     cpu_s: NotRequired[float]
     memory_bytes: NotRequired[Count]
     disk_used_bytes: NotRequired[Count]
     disk_free_bytes: NotRequired[Count]
     lag: dict[str, dict[str, Count]]
-    samples: list[Sample]
-    next_s: Count
-    more: bool

@@ -6,13 +6,13 @@ Span ids derive from the machine's secret, so a run is reproducible and differen
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Span
 from bus_kv.protocol.codec import split_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
 LINKS_MAX = 128
 """Links per span, as in OpenTelemetry's SDK."""
@@ -28,7 +28,7 @@ class Tracer:
         count = self._count.to_bytes(8, "big")
         return blake2b(count, key=self._secret, digest_size=size).hexdigest()
 
-    def begin(self, name: str, contexts: Sequence[str], attributes: dict[str, Any]) -> Span:
+    def begin(self, name: str, contexts: Sequence[str], attributes: Mapping[str, object]) -> Span:
         """Begin a span as a child of the first context, with links to the others. Without contexts, begin a new
         trace."""
         trace, parent = split_context(contexts[0]) if contexts else (self._new_id(16), "")
@@ -38,14 +38,16 @@ class Tracer:
         span.end_ns, span.failure = self._clock(), failure
         self._emit(span)
 
-    def add(self, name: str, contexts: Sequence[str], attributes: dict[str, Any], start_ns: int, end_ns: int) -> Span:
+    def add(
+        self, name: str, contexts: Sequence[str], attributes: Mapping[str, object], start_ns: int, end_ns: int
+    ) -> Span:
         """Emit a span with known start and end."""
         span = self.begin(name, contexts, attributes)
         span.start_ns, span.end_ns = start_ns, end_ns
         self._emit(span)
         return span
 
-    def add_phases(self, name: str, attributes: dict[str, Any], begins_ns: dict[str, int], end_ns: int) -> None:
+    def add_phases(self, name: str, attributes: Mapping[str, object], begins_ns: dict[str, int], end_ns: int) -> None:
         """Emit a new trace with one span per phase. Each phase ends when the next one begins."""
         starts_ns = [*begins_ns.values()]
         whole = self.add(name, [], attributes, starts_ns[0], end_ns)

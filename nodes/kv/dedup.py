@@ -173,7 +173,7 @@ class _Stored(Runs):
 
 
 class DiskRuns:
-    """The result of a `RequestsOf`, by client. `flushes` dates the read (F3)."""
+    """The result of a `RequestsOf`, by client. It is valid only while `Table.flushes` equals `flushes` (F3)."""
 
     def __init__(self, rows: Iterable[ClientRow], flushes: int) -> None:
         self.clients = {id: _Stored(floor, highest, runs) for id, floor, highest, runs in rows}

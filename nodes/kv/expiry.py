@@ -1,4 +1,4 @@
-"""The primary's background task that logs an EXPIRE for each expired record (R5).
+"""The primary's background task that logs an EXPIRE for each expired record, exactly one (R5).
 
 A record is absent as soon as log time reaches its `expires_at`. The EXPIRE removes it from disk and shows in history
 and SQL. Its entry also advances log time, so the first EXPIRE hides all records that are due.
@@ -32,7 +32,7 @@ class Expiry:
         return NEVER_NS if next_ms == NEVER_MS or self._is_in_flight else self._store.log.ns_at(next_ms)
 
     def expire(self) -> None:
-        """Log a bounded number of expired records. Those whose keys are held or not served come again (T6, R11)."""
+        """Log a bounded number of expired records. Keys that are held (T6) or not owned (R11) must wait."""
         store, time_ms = self._store, self._store.log.clock_ms
         if time_ms < store.table.next_expiry_ms or self._is_in_flight:
             return

@@ -169,7 +169,7 @@ class Flusher:
         """Start a flush if one is due by age or size, or if a barrier waits for it."""
         if self._garbage:
             free_some(self._garbage)
-        # A flush has invalidated a read (F3). Delay the next flush, so that the repeated read can finish.
+        # A flush invalidates the requests that were read before it (F3). Delay the next, so that the read can finish.
         if self._table.reads_repeated:
             self._table.reads_repeated = False
             self._delay_until_ns = now_ns + READS_FIRST_NS

@@ -7,7 +7,7 @@ use, and one for the end of the log, which writes use. gateway/transactions.py s
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from zlib import crc32
 
 from bus_kv.core.timers import NEVER_NS
@@ -43,7 +43,7 @@ class LockTable:
         self.writers: dict[bytes, str] = {}
         self._readers: dict[bytes, set[str]] = {}
         """The attempts that hold each key: one writer, or any number of readers."""
-        self._encoded: dict[tuple[Any, ...], bytes] = {}
+        self._encoded: dict[tuple[str, bytes | int], bytes] = {}
         """Cached encodings of holds and decisions. Most are unchanged from one mark to the next."""
         for hold in holds:
             self._lock(hold, decode_batch(hold.batch))
@@ -183,7 +183,7 @@ class Locks:
     # ---- before a batch is evaluated ----
 
     def refusal(self, batch: Batch) -> BusKVError | None:
-        """Return an error if the whole batch is blocked (T6). This precedes disk reads, so retries are cheap."""
+        """Return an error if the whole batch must wait for holds (T6). It precedes disk reads, so retries are cheap."""
         if self.closed and self._enters_closed(batch):
             return WrongShard("a shard is moving to another group; send it again")
         if batch.kinds[0] == b.TXN_STEP:

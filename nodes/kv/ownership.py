@@ -69,10 +69,7 @@ class Ownership:
     @property
     def stale(self) -> Ranges:
         """Tokens for which memory or disk may still have lost records, or lack gained ones."""
-        stale = NO_TOKENS
-        for _, lost in self._unflushed:
-            stale |= lost
-        return stale
+        return Ranges.of([pair for _, lost in self._unflushed for pair in lost.pairs])
 
     @property
     def imported(self) -> Ranges:

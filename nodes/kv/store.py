@@ -140,6 +140,15 @@ _deadline_of = attrgetter("request.deadline_ns")
 
 
 class Store:
+    """Owns a group's data in memory, its uncommitted writes, its locks and its dedup window.
+
+    The log must `apply` each committed entry once and in order, and call `rollback` before it may truncate others.
+    Only the active primary executes writes. The replica calls `end_turn` in each turn that has used the store.
+
+    A read sees only committed writes; a write also sees those before it in the log. A repeated operation gets its first
+    result (R6). The store knows nothing of quorums, so the caller decides when a reply may leave.
+    """
+
     log: GroupLog
     """The log. The owner sets it before the first request."""
 
@@ -180,7 +189,7 @@ class Store:
         self.applied = self._remembered = mark.last
         """The last applied seq, and the last seq in the dedup window."""
         self._last_delete = mark.epoch, mark.last
-        """A position after which no key was deleted (T8)."""
+        """A position after which no key was deleted. Since then an absent key counts as unchanged (T8)."""
         self._uncommitted: deque[_Uncommitted] = deque()
         self._has_written = False
         """Whether the last item of `_uncommitted` belongs to this turn."""
@@ -220,7 +229,7 @@ class Store:
         return self._execute_write(request, on_reply, batch, disk)
 
     def _serves(self, batch: Batch, last_hand_over: int | None) -> bool:
-        """Return whether the group serves all keys (R11) and has had no hand-over unknown to the sender."""
+        """Return whether the log, not the map, gives the group all keys (R11), and the sender knows its hand-overs."""
         if last_hand_over is not None and last_hand_over < self.ranges.last_number:
             return False
         served = self.ranges.served
@@ -262,7 +271,7 @@ class Store:
         has_held_writes = batch is not request.batch
         raw = batch.encode() if has_held_writes else request.raw
         if disk is not None and disk.flushes != self.table.flushes:
-            disk = None  # a flush has made this disk read stale (F3)
+            disk = None  # requests from disk are valid only until the next flush ends (F3)
         old = self._dedup.cold(batch) if disk is None else []
         records, is_hot = self.latest(batch.keys)
         repeats = self._dedup.seen(batch, disk) if not (is_hot or old) and batch.has_commands else ()
@@ -369,10 +378,7 @@ class Store:
             self._dedup.add(clients, run_of(logged))
 
     def is_ready_for(self, entry: LogEntry) -> bool:
-        """Return whether a backup may log the entry: a gain requires its part. Raises MalformedRequest.
-
-        This is H5 in docs/invariants.md.
-        """
+        """Return whether a backup may log the entry: a gain requires its part (H5). Raises MalformedRequest."""
         name = part_gained_by(entry)
         return not name or name in self._parts
 

@@ -10,9 +10,10 @@ of a key cost the index nothing. Writes also go into `dirty`, which becomes `fro
 
 from __future__ import annotations
 
+from enum import Enum
 from itertools import cycle, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from bus_kv.core.disk import HEAD, NEVER_MS, Record, Unread
 from bus_kv.protocol.batch import CREATED, DELETED
@@ -33,7 +34,12 @@ Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
 Writes: TypeAlias = dict[bytes, Record | None]
 """The newest record of each key. None marks a deleted key."""
 
-UNKNOWN: Any = object()
+
+class Unindexed(Enum):
+    UNKNOWN = 0
+
+
+UNKNOWN: Final = Unindexed.UNKNOWN
 """Placeholder for the record of a key in `Table.unindexed`, which may be on disk."""
 
 RECORD_BYTES = 300
@@ -99,7 +105,7 @@ class Table:
 
     # ---- single keys ----
 
-    def get(self, key: bytes) -> Any:
+    def get(self, key: bytes) -> Known | Unindexed | None:
         """Return the key's record, None if it is absent, or UNKNOWN."""
         if key in self.hot:
             return self.hot[key]

@@ -47,6 +47,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
+    from bus_kv.core.machine import Event
+
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
 STALL_RETRY_S = 0.2
@@ -96,7 +98,11 @@ class DiskFull(DiskError):
 
 
 class NodeLog:
-    """The log entries and promises of all replicas on one node. Opening it locks the data directory."""
+    """Owns the log entries, promises and last map of all replicas on one node. Opening it locks the data directory.
+
+    The caller recovers with the methods of the last section, and then calls `start`. From then on only the log thread
+    uses the file. Appends are atomic and become durable in their order. A read sees all earlier appends.
+    """
 
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
@@ -111,8 +117,6 @@ class NodeLog:
             os.close(self._lock)
             raise
         self.commits = Durations()
-        self._on_event: Callable[[Any], object] = lambda _: None
-        self._on_failure: Callable[[DiskError], object] = lambda _: None
         self._queue: SimpleQueue[Append | LogRead | DiscardedRead | None] = SimpleQueue()
         """The work of the log thread. None ends it."""
         self._trims: dict[str, int] = {}
@@ -122,7 +126,7 @@ class NodeLog:
         self._closing = threading.Event()
         self._thread = NamedThread(target=self._work, name="log", daemon=True)
 
-    def start(self, on_event: Callable[[Any], object], on_failure: Callable[[DiskError], object]) -> None:
+    def start(self, on_event: Callable[[Event], object], on_failure: Callable[[DiskError], object]) -> None:
         """Start the log thread. It calls both callbacks."""
         self._on_event, self._on_failure = on_event, on_failure
         self._thread.start()
@@ -187,7 +191,7 @@ class NodeLog:
             columns = chain(*map(_entry_columns, entries))
             self._db.execute(f"INSERT INTO entries VALUES {values}", [*columns])
 
-    def _commit_statements(self, appends: list[Append], rows: list[Any]) -> None:
+    def _commit_statements(self, appends: list[Append], rows: list[EntryRow | Truncation]) -> None:
         """Commit the general case: entries and truncations in order, then promises, removals and the map."""
         replicas = [_replica_columns(row) for append in appends for row in append.replicas]
         aside = [(group,) for append in appends for group in append.set_aside]
@@ -195,10 +199,10 @@ class NodeLog:
         self._db.execute("BEGIN IMMEDIATE")
         for is_truncation, run in groupby(rows, lambda row: isinstance(row, Truncation)):
             if is_truncation:
-                self._truncate(run)
+                self._truncate([row for row in run if isinstance(row, Truncation)])
             else:
-                insert = "INSERT INTO entries VALUES (?,?,?,?,?)"
-                self._db.executemany(insert, map(_entry_columns, run))
+                entries = [_entry_columns(row) for row in run if isinstance(row, EntryRow)]
+                self._db.executemany("INSERT INTO entries VALUES (?,?,?,?,?)", entries)
         self._db.executemany("INSERT OR REPLACE INTO replicas VALUES (?,?,?,?,?,?,?)", replicas)
         self._truncate([Truncation(group, 0) for (group,) in aside])
         self._db.executemany("DELETE FROM replicas WHERE group_id = ?", aside)
@@ -237,7 +241,7 @@ class NodeLog:
         self._db.executemany("INSERT OR REPLACE INTO map_shards VALUES (?, ?)", records)
         self._db.execute("INSERT OR REPLACE INTO meta VALUES ('map', ?)", (json.dumps(head),))
         (format,) = self._db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
-        if change["format"] > int(format):  # V2
+        if change["format"] > int(format):  # the format of a directory never falls (V2)
             names = stamp(change["format"]).items()
             self._db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", names)
 
@@ -385,7 +389,7 @@ class NodeLog:
         return run
 
     def map(self) -> dict[str, Any] | None:
-        """Return the newest shard map that the node has stored (R10)."""
+        """Return the newest shard map that the node has stored. It can restore a lost map."""
         with _disk_errors(self.path):
             row = self._db.execute("SELECT value FROM meta WHERE name = 'map'").fetchone()
             shards = self._db.execute("SELECT shard, record FROM map_shards").fetchall()

@@ -25,6 +25,7 @@ from playwright.async_api import Browser, Page
 import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.core.counters import OK, SAMPLES_KEPT, Durations
+from bus_kv.core.samples import SamplePage
 from bus_kv.local.cluster import CONSOLE, LocalCluster
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.codec import encode_cbor
@@ -196,7 +197,7 @@ def samples(map: ShardMap) -> None:
         row(f"`Samples.pick` per request of {size}, at {size * count // 5:,} operations/s", pick_us, "µs")
     row("`Samples.close`, every 5 s", close_ms, "ms")
 
-    reply, page_ms = {"next_s": 0, "more": True}, []
+    reply, page_ms = SamplePage(samples=[], next_s=0, more=True), []
     while reply["more"]:
         started_s = time.thread_time()
         encode_cbor(reply := ring.page(reply["next_s"], PAGE_BYTES))

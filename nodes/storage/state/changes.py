@@ -1,4 +1,4 @@
-"""Reads the oplog for watches, and records up to which version retention has deleted it (W3)."""
+"""Reads the oplog for watches, and records how far it was deleted: a watch that misses changes must fail (W3)."""
 
 from __future__ import annotations
 

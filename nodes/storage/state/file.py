@@ -82,9 +82,10 @@ class LayoutChange:
 
 
 class StateFile:
-    """The attached file with its layout and marks. Methods raise duckdb.Error.
+    """Owns the attached file, and a copy of its layout and marks. Methods raise duckdb.Error.
 
-    Any thread may call `cursor` and read the attributes. Only one thread may write.
+    Any thread may call `cursor` and read the attributes. Only one thread may write, and it changes layout and marks
+    only through `change`. That replaces the copy after the commit, so the copy is never ahead of the file.
     """
 
     def __init__(self, directory: Path, incarnation: str, memory_mb: int, can_replay: CanReplay | None = None) -> None:
@@ -180,11 +181,12 @@ class StateFile:
 
     def change(self, work: Callable[[DuckDBPyConnection], LayoutChange], db: DuckDBPyConnection | None = None) -> None:
         """Run `work` and store the LayoutChange it returns in one transaction, then publish it to readers."""
-        change = transaction(db or self._instance, lambda db: self._store(db, work(db)))
+        with transaction(db := db or self._instance):
+            self._store(db, change := work(db))
         marks = {**self.marks, **change.marks}
         self._publish(change.layout, {name: marks[name] for name in change.layout.owners})
 
-    def _store(self, db: DuckDBPyConnection, change: LayoutChange) -> LayoutChange:
+    def _store(self, db: DuckDBPyConnection, change: LayoutChange) -> None:
         gone = [name for name in self.marks if name not in change.layout.owners]
         self._in_doubt = gone + [name for name, mark in change.marks.items() if not mark.last]
         for name in gone:
@@ -197,7 +199,6 @@ class StateFile:
                 db.execute("INSERT INTO state.marks VALUES (?, ?)", [name, encoded])
         if change.layout != self.layout:
             db.execute("UPDATE state.layout SET layout = ?", [change.layout.encode()])
-        return change
 
     def _publish(self, layout: Layout, marks: dict[str, Mark]) -> None:
         if layout != self.layout:
@@ -294,7 +295,8 @@ class StateFile:
 
     def do(self, work: Callable[[DuckDBPyConnection], Result]) -> Result:
         """Run `work` in one transaction."""
-        return transaction(self._instance, work)
+        with transaction(self._instance):
+            return work(self._instance)
 
     def reattach(self) -> None:
         """Reattach the file after an invalidation. Raises OSError, or duckdb.Error while a query still uses it."""
@@ -320,17 +322,17 @@ class StateFile:
             self._undo.close()
 
 
-def transaction(db: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], Result]) -> Result:
-    """Run `work` in a transaction, and roll back if it raises."""
-    db.execute("BEGIN TRANSACTION")
+@contextlib.contextmanager
+def transaction(db: DuckDBPyConnection, read_only: bool = False) -> Iterator[None]:
+    """Run the block in a transaction, and roll back if it raises."""
+    db.execute("BEGIN TRANSACTION READ ONLY" if read_only else "BEGIN TRANSACTION")
     try:
-        result = work(db)
+        yield
         db.execute("COMMIT")
     except BaseException:
         with contextlib.suppress(duckdb.Error):
             db.execute("ROLLBACK")
         raise
-    return result
 
 
 def _recount_lots(db: DuckDBPyConnection, space: int) -> None:

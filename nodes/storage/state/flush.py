@@ -168,7 +168,10 @@ class _Source:
 
 
 class FlushWriter:
-    """Writes flushes and snapshot chunks on its own cursor."""
+    """Writes flushes and snapshot chunks on its own cursor, each in one transaction. It belongs to the flush thread.
+
+    The caller must first give the group a space for each of its ranges (`StateFile.gain`).
+    """
 
     def __init__(self, file: StateFile) -> None:
         self._file, self._cursor = file, file.cursor()
@@ -325,7 +328,8 @@ class FlushWriter:
         # Register outside the transaction: an aborted transaction could not unregister.
         self._cursor.register("chunk", rows)
         try:
-            transaction(self._cursor, lambda db: self._load(db, load.table, rows, scope))
+            with transaction(self._cursor):
+                self._load(self._cursor, load.table, rows, scope)
         finally:
             self._cursor.unregister("chunk")
 
@@ -528,7 +532,7 @@ def _traces(batches: Iterable[LoggedBatch]) -> Any:
 
 
 def _requests(batches: Sequence[LoggedBatch]) -> Any:
-    """Build the table from which repeated requests are answered, with one row per batch of one client (R6)."""
+    """Build the table that gives a repeated request its first result (R6). A batch of one client is one row."""
     rows = []
     for logged in batches:
         batch, numbers = logged.batch, logged.batch.numbers

@@ -33,13 +33,14 @@ from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
+from nodes.storage.state.file import transaction
 from nodes.storage.state.history import read_history
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.snapshot import ChunkReader
 from nodes.storage.state.values import read_large, with_large
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Sequence
     from pathlib import Path
 
     from duckdb import DuckDBPyConnection
@@ -104,7 +105,11 @@ def clients_of(db: DuckDBPyConnection, scope: Scope) -> Clients:
 
 
 class Reader:
-    """Executes queries on its own cursor. Each reader belongs to one thread."""
+    """Executes queries on its own cursor. Each reader belongs to one thread.
+
+    A result has only rows of the query's group. It includes every flush that was answered before the query, or its
+    walk or copy, began.
+    """
 
     def __init__(self, file: StateFile) -> None:
         self.file, self._cursor = file, file.cursor()
@@ -150,13 +155,13 @@ class Reader:
                 if is_part(query.group) and not (mark.last and self._holding.number):
                     # The part was taken or dropped, or is not complete yet.
                     return query.answer(unreadable(f"it has no part {query.group}; restart the snapshot"))
-                with self._transaction():
+                with transaction(self._cursor, read_only=True):
                     return query.answer(self._chunks.read(self._holding, query))
             case Export():
-                with self._transaction():
+                with transaction(self._cursor, read_only=True):
                     return query.answer(self._chunks.export(self._holding, query))
             case ChangesRead():
-                with self._transaction():
+                with transaction(self._cursor, read_only=True):
                     rows = _page(read_changes(self._cursor, self._holding, query), query.bytes_max)
                     return query.answer(OplogPage(read_forgotten(self._cursor, query.ranges), rows))
 
@@ -170,15 +175,6 @@ class Reader:
 
     def close(self) -> None:
         self._cursor.close()
-
-    @contextlib.contextmanager
-    def _transaction(self) -> Iterator[None]:
-        self._cursor.execute("BEGIN TRANSACTION READ ONLY")
-        try:
-            yield
-        finally:
-            with contextlib.suppress(duckdb.Error):
-                self._cursor.execute("ROLLBACK")
 
     # ---- records ----
 
@@ -288,7 +284,7 @@ class Reader:
             )
             return dict(self._fetch(statement, [names]) if names else ())
 
-        with self._transaction():
+        with transaction(self._cursor, read_only=True):
             floors = dict.fromkeys(clients, -1) | highest("floor", "clients", scope.own_floors, clients)
             lasts = highest("last", "requests", scope.own_requests, query.unlisted)
             runs = self._runs_in(query.spans)
@@ -318,7 +314,7 @@ class Reader:
         spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
         if not spaces:
             return []
-        with self._transaction():
+        with transaction(self._cursor, read_only=True):
             return _page(read_history(self._cursor, self.file, spaces[0], query), query.bytes_max)
 
 

@@ -73,6 +73,8 @@ class _Read:
 
 
 class SqlReads:
+    """Owns the open read transactions. The caller must call `expire` regularly, because an `EndRead` may be lost."""
+
     def __init__(self, file: StateFile) -> None:
         self._file = file
         self._reads: dict[str, _Read] = {}

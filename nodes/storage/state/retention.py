@@ -1,6 +1,6 @@
 """Retention deletes history by age and size, and requests once they leave the deduplication window.
 
-Ages are measured in log time, so a paused node deletes nothing that its groups still rely on (R6).
+Ages are measured in log time, so a paused node deletes no request whose repeat must still get its first result (R6).
 """
 
 from __future__ import annotations

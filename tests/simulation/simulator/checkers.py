@@ -150,8 +150,8 @@ def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -
     for key in filter(ranges.has, sorted(keys)):
         record = table.get(key)
         if record is not UNKNOWN and record and type(record[0]) is Unread:
-            value, *rest = state.rows[key][1]
-            record = (value, *rest) if record == (Unread(len(value)), *rest) else record
+            stored = state.rows[key][1]
+            record = stored if record == (Unread(len(stored[0])), *stored[1:]) else record
         if record is UNKNOWN:
             record = state.rows[key][1] if key in state.rows else None
         if record != expected.get(key):

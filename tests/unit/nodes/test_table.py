@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import HEAD, NEVER_MS, Mark, Unread
 from bus_kv.protocol.ranges import Ranges
@@ -34,9 +34,15 @@ def test_a_new_group_knows_that_a_key_is_absent_without_the_disk() -> None:
     assert Table(Mark(), 1 << 20, 4).get(b"a") is None
 
 
+def known(table: Table, key: bytes) -> Any:
+    record = table.get(key)
+    assert isinstance(record, tuple)
+    return record
+
+
 def test_unflushed_values_are_never_evicted() -> None:
     table = filled(100, cache_bytes=0)
-    assert [int(table.get(b"k%d" % i)[0]) for i in range(100)] == [*range(1, 101)]
+    assert [int(known(table, b"k%d" % i)[0]) for i in range(100)] == [*range(1, 101)]
 
 
 def test_a_full_cache_holds_values_at_their_size_and_keeps_the_heads_of_the_others() -> None:
@@ -55,7 +61,7 @@ def test_a_value_in_use_outlives_newer_ones() -> None:
     for i in range(5000):
         table.apply(write(b"new%d" % i), (), 1, 0)
         flush(table)
-        assert i % 20 or type(table.get(b"k0")[0]) is bytes
+        assert i % 20 or type(known(table, b"k0")[0]) is bytes
 
 
 def test_a_write_during_a_flush_takes_precedence() -> None:
@@ -64,7 +70,7 @@ def test_a_write_during_a_flush_takes_precedence() -> None:
     assert table.freeze() == write(b"a", seq=1)
     table.apply(write(b"a", seq=2), (), 0, 0)
     table.flushed()
-    assert table.get(b"a")[2] == 2
+    assert known(table, b"a")[2] == 2
     assert table.freeze() == write(b"a", seq=2)
 
 
