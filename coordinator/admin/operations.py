@@ -59,6 +59,8 @@ class _KnownTakeover:
     group: str
     timeline: Timeline
     record: OperationRecord
+    names: list[str]
+    """The fields of the timeline in the order in which they became known. That is their order on the wire."""
 
 
 class Operations:
@@ -112,18 +114,23 @@ class Operations:
         known = self._takeovers.get(group, {}).get(ended_epoch)
         return known.timeline if known else None
 
+    def fields_of(self, timeline: Timeline) -> dict[str, object]:
+        known, fields = self._takeovers.get(timeline.group, {}).get(timeline.ended_epoch), unshaped(timeline)
+        return {name: fields[name] for name in (known.names if known else ()) if name in fields} | fields
+
     def on_failover_event(self, group: str, fields: Mapping[str, object]) -> None:
         """Store a coordinator's timeline, or a node's report that it truncated its log. Ignore other events."""
         with suppress(MalformedRequest):
             event = failover_event(fields)
             if isinstance(event, Timeline):
-                self.on_timeline(group, event)
+                self.on_timeline(group, event, [*fields])
             elif takeovers := self._takeovers.get(group):
-                truncated = takeovers[max(takeovers)].timeline.truncated
-                if len(truncated) < TRUNCATED_MAX:
-                    truncated[event.node] = event.truncated_after
+                newest = takeovers[max(takeovers)]
+                if len(newest.timeline.truncated) < TRUNCATED_MAX:
+                    newest.timeline.truncated[event.node] = event.truncated_after
+                    newest.names = [*self.fields_of(newest.timeline)]
 
-    def on_timeline(self, group: str, timeline: Timeline) -> None:
+    def on_timeline(self, group: str, timeline: Timeline, names: list[str]) -> None:
         """Store the timeline of a takeover that has begun, within the limits."""
         has_begun = timeline.state in ("recovering", "completed") and "detecting" in timeline.times_ms
         has_room = group in self._takeovers or len(self._takeovers) < RECORDS_MAX
@@ -132,7 +139,7 @@ class Operations:
         is_newest = known is None or _progress(timeline) >= _progress(known)
         if has_begun and has_room and is_newest and is_id(group):
             takeovers = self._takeovers.setdefault(group, {})
-            takeovers[timeline.ended_epoch] = _KnownTakeover(group, timeline, _takeover(group, timeline))
+            takeovers[timeline.ended_epoch] = _KnownTakeover(group, timeline, _takeover(group, timeline), names)
             if len(takeovers) > TAKEOVERS_PER_GROUP:
                 del takeovers[min(takeovers)]
 
@@ -343,8 +350,9 @@ class Reporter:
 
     def _publish_timeline(self, timeline: Timeline) -> None:
         timeline.coordinator = self._context.config.id
-        self._operations.on_timeline(timeline.group, timeline)  # the next step may precede the echo
-        self._context.emit(Publish(self._subjects.failover_event(timeline.group), encode_json(unshaped(timeline))))
+        fields = self._operations.fields_of(timeline)
+        self._operations.on_timeline(timeline.group, timeline, [*fields])  # the next step may precede the echo
+        self._context.emit(Publish(self._subjects.failover_event(timeline.group), encode_json(fields)))
 
 
 def _detected(group: Group, epoch: int, at_ns: int) -> Timeline:

@@ -484,7 +484,7 @@ class Admin:
 
     def _list_failovers(self, request: admin.FailoversRequest, map: ShardMap) -> Check:
         group = None if request.shard is UNSET else named_group(request.shard, map).id
-        return lambda _: {"failovers": [unshaped(timeline) for timeline in self._operations.timelines(group)]}
+        return lambda _: {"failovers": [self._operations.fields_of(t) for t in self._operations.timelines(group)]}
 
     def _list_operations(self, request: admin.OperationsRequest, _map: ShardMap) -> Check:
         records = [record.fields() for record in self._operations.find(request.id)]

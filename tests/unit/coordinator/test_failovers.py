@@ -64,6 +64,13 @@ def test_a_truncation_belongs_to_the_newest_takeover() -> None:
     assert [s.truncated for s in operations.timelines("g1")] == [{"n1": 42}, {}]
 
 
+def test_the_fields_of_a_timeline_keep_their_order() -> None:
+    operations, event = Operations(), timeline(7, "completed") | {"duration_ms": {"total": 1}}
+    operations.on_failover_event("g1", event)
+    operations.on_failover_event("g1", {"group": "g1", "node": "n1", "truncated_after": 42})
+    assert [*operations.fields_of(operations.timelines("g1")[0])] == [*event, "truncated"]
+
+
 def test_malformed_events_are_ignored() -> None:
     operations = Operations()
     for reported in (
