@@ -30,7 +30,7 @@ from bus_kv.subjects import is_id
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from bus_kv.protocol.events import ClusterOperation, OperationKind, OperationState
+    from bus_kv.protocol.events import ClusterOperation, OperationKind, OperationState, TimelineState
     from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.context import Context
     from coordinator.groups.detector import Outage, Suspicion
@@ -45,6 +45,8 @@ TAKEOVERS_PER_GROUP = 5
 ENDED_MAX = 100
 """Limit of the ended operations that are kept, and of the takeovers that are listed."""
 TRUNCATED_MAX = 16
+BEGUN: tuple[TimelineState, ...] = ("recovering", "completed")
+"""The states of a timeline that is more than a suspicion."""
 TAKEOVER_PHASES: dict[TimelineStep, str] = {
     "detecting": "detecting",
     "recovering": "sealing",
@@ -116,7 +118,8 @@ class Operations:
 
     def fields_of(self, timeline: Timeline) -> dict[str, object]:
         known, fields = self._takeovers.get(timeline.group, {}).get(timeline.ended_epoch), unshaped(timeline)
-        return {name: fields[name] for name in (known.names if known else ()) if name in fields} | fields
+        names = known.names if known and timeline.state in BEGUN else ()
+        return {name: fields[name] for name in names if name in fields} | fields
 
     def on_failover_event(self, group: str, fields: Mapping[str, object]) -> None:
         """Store a coordinator's timeline, or a node's report that it truncated its log. Ignore other events."""
@@ -132,7 +135,7 @@ class Operations:
 
     def on_timeline(self, group: str, timeline: Timeline, names: list[str]) -> None:
         """Store the timeline of a takeover that has begun, within the limits."""
-        has_begun = timeline.state in ("recovering", "completed") and "detecting" in timeline.times_ms
+        has_begun = timeline.state in BEGUN and "detecting" in timeline.times_ms
         has_room = group in self._takeovers or len(self._takeovers) < RECORDS_MAX
         known = self.timeline(group, timeline.ended_epoch)
         # Events that are replayed at start-up may arrive after newer ones.
