@@ -41,7 +41,7 @@ class CoordinatorConfig:
     release: str = ""
 
 
-class Context:
+class CoordinatorContext:
     def __init__(self, config: CoordinatorConfig, knobs: Knobs, on_unreachable: Callable[[str], None]) -> None:
         self.config = config
         self.knobs = knobs
@@ -63,8 +63,6 @@ class Context:
     def add_effect(self, *effects: Effect) -> None:
         self.effects += effects
 
-    emit = add_effect
-
     def drop(self, kind: str, error: BusKVError) -> None:
         """Count an invalid message."""
         self.effects += self.dropped.note(kind, error)
@@ -75,7 +73,7 @@ class Context:
         if failure is not None:
             self.view.store_failures[key] = failure
         if failure not in (None, before):
-            self.emit(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
+            self.add_effect(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
 
     def query(self, node: str, request: NodeRequest[R], on_done: Reply[R]) -> None:
         """Send a request once. `on_done` gets the reply, or NO_ANSWER: after a timeout, or soon if the node is down."""

@@ -19,8 +19,8 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
-from bus_kv.protocol.events import decode_operation, decode_suspicion
 from bus_kv.protocol.format import UnusableFormat
+from bus_kv.protocol.messages.events import decode_operation, decode_suspicion
 from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.replies import failure_headers
 from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, delta, settings_of, stored_map, to_document
@@ -31,9 +31,9 @@ from coordinator.admin.verbs import PENDING_MAX, STORE_VERBS, WAIT_NS, Admin
 from coordinator.balance.balancer import AutoBalancer, with_balance
 from coordinator.balance.nodes import ended_moves
 from coordinator.balance.shards import with_factors
-from coordinator.context import Context
+from coordinator.context import CoordinatorContext
 from coordinator.groups.detector import Detector, Monitor
-from coordinator.groups.failover import Takeovers, groups_below_floor, next_groups, nodes_to_poll
+from coordinator.groups.failover import Failovers, groups_below_floor, next_groups, nodes_to_poll
 from coordinator.groups.roles import new_epochs, with_write_quorums
 from coordinator.lease import Lease
 from coordinator.shards.hand_over import HandOverDriver, with_finished_hand_overs, with_shard_moves
@@ -66,7 +66,7 @@ class CoordinatorMachine:
     def __init__(self, config: CoordinatorConfig, knobs: Knobs) -> None:
         self.config = config
         self.knobs = knobs
-        self._context = context = Context(config, knobs, lambda node: self._monitor.poll(node))
+        self._context = context = CoordinatorContext(config, knobs, lambda node: self._monitor.poll(node))
         self._view = view = context.view
         nonce = config.nonce()
         self.dropped = context.dropped
@@ -75,7 +75,7 @@ class CoordinatorMachine:
         self.operations = Operations()
         self._detector = Detector(knobs, settings_of(ShardMap(), knobs))
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
-        self._takeovers = Takeovers(context)
+        self._failovers = Failovers(context)
         self._range_orders = RangeOrders(context)
         self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, knobs, config.max_payload_bytes)
@@ -135,7 +135,7 @@ class CoordinatorMachine:
             self._on_event(event)
         except UnusableFormat as error:
             self.lease.release()  # this coordinator writes no map any more (V4)
-            self._context.emit(Halt(1, str(error)))
+            self._context.add_effect(Halt(1, str(error)))
 
     def _on_event(self, event: Event) -> None:
         match event:
@@ -183,7 +183,7 @@ class CoordinatorMachine:
         self._context.now_ns = now_ns
         if self.lease.deadline_ns <= now_ns:
             self.lease.refresh()
-        self._is_dirty |= self._takeovers.is_busy or self.has_admin_requests
+        self._is_dirty |= self._failovers.is_busy or self.has_admin_requests
         for on_due in self._context.timers.pop_due(now_ns):
             on_due()
         self._context.calls.on_deadline(now_ns)
@@ -225,7 +225,7 @@ class CoordinatorMachine:
             if self.map is not None:
                 view.memory.remember(self.map)  # the store may lose it before all nodes have it
             context.map, self._wanted, self._store_pending = None, None, 0
-            self._takeovers.attempts.clear()
+            self._failovers.attempts.clear()
             context.timers.stop("store")
             return
         if self._store_pending:
@@ -235,7 +235,7 @@ class CoordinatorMachine:
             self._read_map()
             return
         assert self._wanted is None, "the outcome of the last compare-and-set is known"
-        self._takeovers.update_view()
+        self._failovers.update_view()
         now_ms = context.now_ns // MILLISECOND_NS
         system_ms = self.config.clock() if self.config.clock else now_ms
         view.clocks.compare(system_ms - now_ms, len(self.map.nodes))
@@ -252,7 +252,7 @@ class CoordinatorMachine:
     def _send(self, request: StoreGet | StoreCas) -> None:
         context, timeout_ns = self._context, self.knobs.store_timeout_ms * MILLISECOND_NS
         self._store_pending, self._store_sent_ns = request.correlation, context.now_ns
-        context.emit(request)
+        context.add_effect(request)
         context.timers.start("store", context.now_ns + timeout_ns, self._read_map)
 
     def _on_stored(self, stored: Stored) -> None:
@@ -294,8 +294,8 @@ class CoordinatorMachine:
             if now_ns - arrived_ns < WAIT_NS:
                 self._administer(message)
         self._monitor.on_map(old or ShardMap(), map)
-        self._reporter.complete_takeovers(map, self._takeovers.attempts)
-        self._takeovers.drop_finished(map)
+        self._reporter.complete_failovers(map, self._failovers.attempts)
+        self._failovers.drop_finished(map)
         if not is_own_write:
             if old is not None and old.map_version < map.map_version:
                 self._announce(old, map)  # its writer may have died before announcing it
@@ -309,8 +309,8 @@ class CoordinatorMachine:
         for group in begun:
             if before := old.groups.get(group.id):
                 outage = self._detector.outages.get(before.primary)
-                self._reporter.begin_takeover(before, group, outage)
-        self._takeovers.begin(begun)
+                self._reporter.begin_failover(before, group, outage)
+        self._failovers.begin(begun)
 
     def _announce(self, old: ShardMap, new: ShardMap) -> None:
         """Publish a change of the map to nodes and clients."""
@@ -318,7 +318,7 @@ class CoordinatorMachine:
         if len(body) > Sizes(self._coordinators.max_payload_bytes).message:
             # Listeners see a gap in the versions and read the whole map.
             body = encode_json(delta(new, new))
-        self._context.emit(Publish(self.config.subjects.map_event, body))
+        self._context.add_effect(Publish(self.config.subjects.map_event, body))
         self._reporter.on_map_change(old, new)
 
     def _on_heartbeat(self, beat: Heartbeat) -> None:
@@ -326,7 +326,7 @@ class CoordinatorMachine:
         context, view, map = self._context, self._view, self.map
         if not self.lease.active or map is None:
             return
-        self._takeovers.repeat_activation(beat.node, map)
+        self._failovers.repeat_activation(beat.node, map)
         # Nodes learn of a newer map from each other, but only if one of them received it.
         versions = [other.map_version for id, other in view.beats.items() if id not in view.down]
         if max(versions, default=-1) < map.map_version:
@@ -396,7 +396,7 @@ class CoordinatorMachine:
         failure = result if isinstance(result, BusKVError) else None
         self.endpoint.record(self._context.now_ns - began_ns, failure)
         body = encode_body(codec_of(request.body), result.to_body() if isinstance(result, BusKVError) else result)
-        self._context.emit(Publish(request.reply, body, failure_headers(failure) if failure else None))
+        self._context.add_effect(Publish(request.reply, body, failure_headers(failure) if failure else None))
 
 
 # ---- the next map: pure functions ----

@@ -13,13 +13,13 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import SECOND_NS
 
 if TYPE_CHECKING:
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
 
 KEY = "leader"
 
 
 class Lease:
-    def __init__(self, context: Context, nonce: str) -> None:
+    def __init__(self, context: CoordinatorContext, nonce: str) -> None:
         self._context = context
         self.active = False
         self.pending = 0
@@ -59,7 +59,7 @@ class Lease:
         if holder != self._holder:
             self._holder = holder
             name = "this one" if self.active else holder[:64] or "none"
-            self._context.emit(Note(f"the active coordinator is {name}"))
+            self._context.add_effect(Note(f"the active coordinator is {name}"))
 
     def why_not_ready(self, now_ns: int) -> list[str]:
         """Return why this coordinator could not be the active one. A standby is ready too."""
@@ -75,7 +75,7 @@ class Lease:
 
     def _store(self, correlation: int, holder: str) -> None:
         record = {"holder": holder, "nonce": self._nonce, "count": self._renewals}
-        self._context.emit(StoreCas(correlation, KEY, self._last.revision, record))
+        self._context.add_effect(StoreCas(correlation, KEY, self._last.revision, record))
 
     def _send(self, *, is_write: bool) -> None:
         context = self._context
@@ -85,4 +85,4 @@ class Lease:
             self._renewals += 1
             self._store(self.pending, context.config.id)
         else:
-            context.emit(StoreGet(self.pending, KEY))
+            context.add_effect(StoreGet(self.pending, KEY))

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("bus_kv.coordinator")
 
 REPLAY_ATTEMPTS = 5
-"""Attempts to read past takeover events. JetStream may still be starting."""
+"""Attempts to read past failover events. JetStream may still be starting."""
 REPLAYED_MAX = 4000
 """Limit of the past events that are put into the inbox at once."""
 REPLICAS_CHECK_S = 3600.0
@@ -87,7 +87,7 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
     driver.listen("failover", subjects.failover_event("*"))
     driver.listen("operation", subjects.operation_event("*"))
     await bus.flush()
-    replay = partial(_replay_takeovers, driver, bus, subjects, store_timeout_s)
+    replay = partial(_replay_failovers, driver, bus, subjects, store_timeout_s)
     replays = [asyncio.create_task(replay())]
     _service(options.id, subjects, machine, clock, bus).start()
     machine.start(clock.now_ns())
@@ -116,8 +116,8 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
     return 0
 
 
-async def _replay_takeovers(driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float) -> None:
-    """Feed the machine the takeover events that JetStream has kept."""
+async def _replay_failovers(driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float) -> None:
+    """Feed the machine the failover events that JetStream has kept."""
     stream, events, reason = subjects.failovers_stream, subjects.failover_event("*"), ""
     for _ in range(REPLAY_ATTEMPTS):
         try:
@@ -149,7 +149,7 @@ def _readings(machine: CoordinatorMachine, driver: Driver) -> Iterator[Reading]:
     yield from common(driver, machine.dropped)
     yield from requests({"admin": machine.endpoint})
     yield c.ACTIVE, int(is_active), ()
-    for phase, durations in operations.takeover_durations.items():
+    for phase, durations in operations.failover_durations.items():
         yield c.FAILOVER_DURATION, durations, (phase,)
     for kind in KINDS:
         yield c.CLUSTER_OPERATIONS, len(operations.in_progress(kind)) if is_active else 0, (kind,)

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from nodes.context import Context
     from nodes.groups.changes import Feeds
     from nodes.groups.cut import Pauses
-    from nodes.groups.failover import Takeover
+    from nodes.groups.failover import Failover
     from nodes.groups.hand_over import HandOvers
     from nodes.groups.snapshot import Snapshots
     from nodes.groups.transport import Transport
@@ -64,14 +64,14 @@ class Control:
         self,
         node: Context,
         transport: Transport,
-        takeover: Takeover,
+        failover: Failover,
         snapshots: Snapshots,
         hand_overs: HandOvers,
         sql: SqlGateway,
         feeds: Feeds,
         pauses: Pauses,
     ) -> None:
-        self._node, self._transport, self._takeover, self._snapshots = node, transport, takeover, snapshots
+        self._node, self._transport, self._failover, self._snapshots = node, transport, failover, snapshots
         self._hand_overs, self._sql, self._feeds, self._pauses = hand_overs, sql, feeds, pauses
 
     def on_message(self, message: Received) -> None:
@@ -96,11 +96,11 @@ class Control:
             case Notices():
                 self._on_notices(request)
             case Seal():
-                self._takeover.on_seal(request, reply)
+                self._failover.on_seal(request, reply)
             case Open():
-                self._takeover.on_open(request, reply)
+                self._failover.on_open(request, reply)
             case Activate():
-                self._takeover.on_active(request.record)
+                self._failover.on_active(request.record)
             case Fetch():
                 self._on_fetch(request, reply)
             case RolledBack():

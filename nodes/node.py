@@ -59,7 +59,7 @@ from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
 from nodes.gateway.weights import Weights
 from nodes.groups.cut import Pauses
-from nodes.groups.failover import Takeover
+from nodes.groups.failover import Failover
 from nodes.groups.hand_over import HandOvers
 from nodes.groups.membership import Membership
 from nodes.groups.requests import Requests
@@ -115,7 +115,7 @@ class NodeMachine(Context):
         self.beat = self._presence.beat
         self._subscriptions = Subscriptions(self)
         self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
-        self.takeover = Takeover(self, self.membership, self.beat)
+        self.failover = Failover(self, self.membership, self.beat)
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
@@ -132,7 +132,7 @@ class NodeMachine(Context):
         self._control = Control(
             self,
             self.transport,
-            self.takeover,
+            self.failover,
             self.membership.snapshots,
             self._hand_overs,
             self.sql,
@@ -501,7 +501,7 @@ class NodeMachine(Context):
         if self.is_running:
             is_same = old.nodes.keys() == map.nodes.keys()  # else the members that ALL needs may change (R4)
             groups = changed_records(old.groups, map.groups) if is_same else map.groups
-            self.takeover.take_roles(groups.values())
+            self.failover.take_roles(groups.values())
             self._presence.on_map(map)
             self.membership.on_map(map)
             self._hand_overs.on_map(old, map)
@@ -588,7 +588,7 @@ class NodeMachine(Context):
         self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(id)]
         for group in self.replicas:
             self.replicas.use(group)  # the end of the turn subscribes it
-        self.takeover.take_roles(self.map.groups.values())
+        self.failover.take_roles(self.map.groups.values())
         self.fetch_map()
         self.beat()
         self.suspicions.start()

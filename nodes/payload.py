@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
 from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.status import PAYLOAD_REASON
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -68,13 +69,13 @@ class PayloadLimits:
             f"{limit} bytes at {', '.join(own[:NAMED_MAX])}{' …' * (len(own) > NAMED_MAX)}"
             for limit, own in ids.items()
         )
-        reasons = [f"max_payload differs: {listed}"] if len(ids) > 1 else []
+        reasons = [f"{PAYLOAD_REASON} differs: {listed}"] if len(ids) > 1 else []
         if ids and min(ids) < MAX_PAYLOAD_BYTES_MIN:
-            reasons.append(f"max_payload is below {MAX_PAYLOAD_BYTES_MIN} bytes: {listed}")
+            reasons.append(f"{PAYLOAD_REASON} is below {MAX_PAYLOAD_BYTES_MIN} bytes: {listed}")
         return (
             reasons
             + [
-                f"max_payload of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
+                f"{PAYLOAD_REASON} of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
                 for id, beat in sorted(beats.items())
                 if beat.oversized_bytes
             ][:1]

@@ -220,9 +220,9 @@ class Replica:
     def is_refusal_definite(self, epoch: int) -> bool:
         """Return whether no other replica can execute a request for `epoch` that this one refuses.
 
-        During a takeover the old and the new primary both subscribe to a shard's subject, so both may get a request.
+        During a failover the old and the new primary both subscribe to a shard's subject, so both may get a request.
         The refusal is definite if the request names this replica's own epoch, or an epoch that is over. An earlier
-        epoch is over only once this replica is ACTIVE: if its takeover fails, the old primary's log may be chosen.
+        epoch is over only once this replica is ACTIVE: if its failover fails, the old primary's log may be chosen.
         """
         is_over = epoch < self.log.opened_epoch and self.log.is_active
         return is_over or epoch == self.log.opened_epoch

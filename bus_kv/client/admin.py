@@ -25,7 +25,7 @@ from bus_kv.protocol.public_map import (
     ServedGroup,
 )
 from bus_kv.protocol.shard_map import STAGED_PREFIX, majority
-from bus_kv.protocol.status import ClusterStats, Health
+from bus_kv.protocol.status import PAYLOAD_REASON, ClusterStats, Health
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -55,7 +55,7 @@ class Administration:
         if self.sizes.value > health.value_bytes_max:  # no node can know this
             health.status = "degraded"
             health.reasons.append(
-                f"max_payload of this client is {self.sizes.max_payload} bytes, but the nodes accept "
+                f"{PAYLOAD_REASON} of this client is {self.sizes.max_payload} bytes, but the nodes accept "
                 f"values only up to {health.value_bytes_max} bytes"
             )
         return health

@@ -88,7 +88,7 @@ SLICE_BYTES = 4 << 20
 SLICES_MAX = 4
 """Bulk methods send slices, so that the cluster works on one while the client prepares the next."""
 CLOSE_S = 2.0
-"""Time that `close` waits for unfinished writes; about twice the duration of a takeover."""
+"""Time that `close` waits for unfinished writes; about twice the duration of a failover."""
 RESTART_PAUSE_S = 0.01
 """Pause after a session fails, so that repeated failures do not starve the event loop."""
 

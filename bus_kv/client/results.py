@@ -44,7 +44,7 @@ class Receipt:
         """Return the write's replication state. Raises ShardUnavailable or ShardUnknown.
 
         It is "primary" (on the primary's disk), "quorum" (committed), "all" (on every member's disk), "rolled_back"
-        (lost in a takeover) or "unknown". "all" and "rolled_back" are final.
+        (lost in a failover) or "unknown". "all" and "rolled_back" are final.
         """
         if self.version is None:
             return "all"  # nothing was written

@@ -20,7 +20,7 @@ class MeasuredLoad:
     keys: int = 0
     bytes: int = 0
     operations_s: float | None = None
-    """A moving average, or None until measured. After a takeover, the old rate is kept until the new one is known."""
+    """A moving average, or None until measured. After a failover, the old rate is kept until the new one is known."""
     counter: tuple[Run, int] | None = None
     """The process and epoch that `count` belongs to."""
     count: int = 0

@@ -1,15 +1,15 @@
-"""Derives the operations in progress from the map, and describes takeovers. Used by the CLI and the coordinator."""
+"""Derives the operations in progress from the map, and describes failovers. Used by the CLI and the coordinator."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bus_kv.protocol.events import FORCED, ClusterOperation
+from bus_kv.protocol.messages.events import FORCED, ClusterOperation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from bus_kv.protocol.events import OperationKind, OperationRecord, Timeline, TimelineStep
+    from bus_kv.protocol.messages.events import OperationKind, OperationRecord, Timeline, TimelineStep
     from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
     from bus_kv.protocol.status import GroupStats
 
@@ -103,7 +103,7 @@ def fraction_copied(last_seq: int | None, of_snapshot: float | None, commit_seq:
     return round(min(max(last_seq / commit_seq, of_snapshot or 0.0), 1.0), 3)
 
 
-# ---- a takeover in words ----
+# ---- a failover in words ----
 
 
 def began_ms(record: OperationRecord | Timeline) -> int:
@@ -111,7 +111,7 @@ def began_ms(record: OperationRecord | Timeline) -> int:
 
 
 def summary(timeline: Timeline) -> str:
-    """Describe a takeover in one line, even if a forged event has put line breaks into it."""
+    """Describe a failover in one line, even if a forged event has put line breaks into it."""
     lines = [f"{at_ms} ms: {step}" for at_ms, step in steps(timeline)]
     return " ".join(" | ".join([headline(timeline), *lines, *aftermath(timeline)]).split())
 
@@ -146,7 +146,7 @@ def _log_ends(ends: dict[str, tuple[int, int]]) -> str:
 
 
 def aftermath(timeline: Timeline) -> Iterator[str]:
-    """Describe the writes that the takeover may have lost."""
+    """Describe the writes that the failover may have lost."""
     if timeline.state != "completed":
         yield "the takeover is not finished; see `bus-kv status`"
     if timeline.longest and timeline.unknown_from_seq:

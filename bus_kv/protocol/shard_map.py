@@ -100,7 +100,7 @@ class Configuration:
         return sum(member in replicas for member in self.members) > len(self.members) - self.quorum
 
     def can_be_sealed_by(self, replicas: Collection[Member]) -> bool:
-        """Return whether these members are enough for a takeover."""
+        """Return whether these members are enough for a failover."""
         has_primary = self.primary in {member.node for member in replicas}
         return has_primary or self.intersects_every_majority(replicas)
 
@@ -280,7 +280,7 @@ def _grouped(pairs: Iterable[tuple[T, Shard]]) -> dict[T, list[Shard]]:
 
 
 class _Shards(dict[str, Shard]):
-    """Shards by id, with lazy indexes. Maps with the same shards share one instance, so a takeover rebuilds none."""
+    """Shards by id, with lazy indexes. Maps with the same shards share one instance, so a failover rebuilds none."""
 
     @cached_property
     def ordered(self) -> dict[str, tuple[list[bytes], list[Shard]]]:

@@ -9,6 +9,10 @@ from msgspec import Struct
 
 from bus_kv.protocol.public_map import GroupStatus, NodeStatus, ShardStatus
 
+PAYLOAD_REASON, SUBSCRIPTIONS_WARNING = "max_payload", "NATS limits the subscriptions"
+FORBIDDEN_TROUBLE = "was forbidden by NATS"
+"""The fixed words of the three problems for which `bus-kv doctor` has its own advice. The replies have no codes."""
+
 
 class Health(Struct, kw_only=True):
     """The health of the cluster, as `node` sees it. `status` is "degraded" if there are `reasons`."""

@@ -33,8 +33,8 @@ from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
-from bus_kv.protocol.events import SuspectEvent
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
+from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
@@ -528,7 +528,7 @@ class Router:
         self._suspect(pending.group, f"no answer for {self._knobs.suspect_after_ms} ms", now_ns)
 
     def _suspect(self, id: str, reason: str, now_ns: int) -> None:
-        """Publish that a group's primary does not reply. This speeds up a takeover and never affects safety."""
+        """Publish that a group's primary does not reply. This speeds up a failover and never affects safety."""
         if (group := self._group(id)) is None:
             return
         self.peers.silent_groups[id] = reason

@@ -1,4 +1,4 @@
-"""Tracks operations (takeovers, moves, copies, splits, merges, drains) and reports them as events, logs and traces.
+"""Tracks operations (failovers, moves, copies, splits, merges, drains) and reports them as events, logs and traces.
 
 No decision depends on this module. Standbys store the events of the active coordinator, so a successor continues an
 operation with the same start times.
@@ -22,7 +22,15 @@ from bus_kv.core.tracing import Tracer
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json, unshaped
-from bus_kv.protocol.events import FORCED, EventKind, OperationRecord, Suspected, Timeline, TimelineStep, failover_event
+from bus_kv.protocol.messages.events import (
+    FORCED,
+    EventKind,
+    OperationRecord,
+    Suspected,
+    Timeline,
+    TimelineStep,
+    failover_event,
+)
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, changed_records, public_group, public_node
 from bus_kv.subjects import is_id
@@ -30,9 +38,9 @@ from bus_kv.subjects import is_id
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from bus_kv.protocol.events import ClusterOperation, OperationKind, OperationState, TimelineState
+    from bus_kv.protocol.messages.events import ClusterOperation, OperationKind, OperationState, TimelineState
     from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
     from coordinator.groups.detector import Outage, Suspicion
     from coordinator.groups.failover import Attempt
     from coordinator.view import ClusterView
@@ -41,13 +49,13 @@ KINDS: tuple[EventKind, ...] = get_args(EventKind)
 TRACED = ("merge", "move", "shards", "split")
 RECORDS_MAX = 10_000
 """Bounds the memory that forged events can use."""
-TAKEOVERS_PER_GROUP = 5
+FAILOVERS_PER_GROUP = 5
 ENDED_MAX = 100
-"""Limit of the ended operations that are kept, and of the takeovers that are listed."""
+"""Limit of the ended operations that are kept, and of the failovers that are listed."""
 TRUNCATED_MAX = 16
 BEGUN: tuple[TimelineState, ...] = ("recovering", "completed")
 """The states of a timeline that is more than a suspicion."""
-TAKEOVER_PHASES: dict[TimelineStep, str] = {
+FAILOVER_PHASES: dict[TimelineStep, str] = {
     "detecting": "detecting",
     "recovering": "sealing",
     "sealed": "opening",
@@ -57,7 +65,7 @@ TAKEOVER_PHASES: dict[TimelineStep, str] = {
 
 
 @dataclass(slots=True)
-class _KnownTakeover:
+class _KnownFailover:
     group: str
     timeline: Timeline
     record: OperationRecord
@@ -71,11 +79,11 @@ class Operations:
     def __init__(self) -> None:
         self.durations: dict[tuple[str, str], Durations] = {(kind, "done"): Durations() for kind in KINDS}
         """(kind, outcome) -> durations of the operations that this coordinator ended."""
-        self.takeover_durations = {p: Durations() for p in (*TAKEOVER_PHASES.values(), "total")}
+        self.failover_durations = {p: Durations() for p in (*FAILOVER_PHASES.values(), "total")}
         self._running: dict[str, OperationRecord] = {}
         self._ended: deque[OperationRecord] = deque(maxlen=ENDED_MAX)
-        self._takeovers: dict[str, dict[int, _KnownTakeover]] = {}
-        """Group -> ended epoch -> takeover. The limit is per group, so `explain` finds each group's last one."""
+        self._failovers: dict[str, dict[int, _KnownFailover]] = {}
+        """Group -> ended epoch -> failover. The limit is per group, so `explain` finds each group's last one."""
 
     def store(self, record: OperationRecord) -> OperationRecord:
         """Insert or update a record, within the limits. Return the record."""
@@ -92,32 +100,32 @@ class Operations:
         def recency(o: OperationRecord) -> tuple[bool, int]:
             return o.state == "under_way", began_ms(o) + (o.duration_ms or 0)
 
-        takeovers = [t.record for t in self._takeovers_of(None) if id in (None, t.record.id)]
+        failovers = [t.record for t in self._failovers_of(None) if id in (None, t.record.id)]
         others = [o for o in (*self._running.values(), *self._ended) if id in (None, o.id)]
-        return sorted(others + nlargest(ENDED_MAX, takeovers, recency), key=recency, reverse=True)
+        return sorted(others + nlargest(ENDED_MAX, failovers, recency), key=recency, reverse=True)
 
     def in_progress(self, *kinds: OperationKind) -> list[OperationRecord]:
         return [o for o in self._running.values() if o.kind in kinds]
 
-    # ---- takeovers: the record is derived from the timeline in the event ----
+    # ---- failovers: the record is derived from the timeline in the event ----
 
-    def _takeovers_of(self, group: str | None) -> list[_KnownTakeover]:
-        groups = self._takeovers.values() if group is None else [self._takeovers.get(group, {})]
-        return [takeover for takeovers in groups for takeover in takeovers.values()]
+    def _failovers_of(self, group: str | None) -> list[_KnownFailover]:
+        groups = self._failovers.values() if group is None else [self._failovers.get(group, {})]
+        return [failover for failovers in groups for failover in failovers.values()]
 
-    def running_takeovers(self, group: str | None = None) -> list[_KnownTakeover]:
-        return [t for t in self._takeovers_of(group) if t.record.state == "under_way"]
+    def running_failovers(self, group: str | None = None) -> list[_KnownFailover]:
+        return [t for t in self._failovers_of(group) if t.record.state == "under_way"]
 
     def timelines(self, group: str | None) -> list[Timeline]:
         """Return the timelines of one group or of all groups, newest first."""
-        return sorted([t.timeline for t in self._takeovers_of(group)], key=began_ms, reverse=True)
+        return sorted([t.timeline for t in self._failovers_of(group)], key=began_ms, reverse=True)
 
     def timeline(self, group: str, ended_epoch: int) -> Timeline | None:
-        known = self._takeovers.get(group, {}).get(ended_epoch)
+        known = self._failovers.get(group, {}).get(ended_epoch)
         return known.timeline if known else None
 
     def fields_of(self, timeline: Timeline) -> dict[str, object]:
-        known, fields = self._takeovers.get(timeline.group, {}).get(timeline.ended_epoch), unshaped(timeline)
+        known, fields = self._failovers.get(timeline.group, {}).get(timeline.ended_epoch), unshaped(timeline)
         names = known.names if known and timeline.state in BEGUN else ()
         return {name: fields[name] for name in names if name in fields} | fields
 
@@ -127,24 +135,24 @@ class Operations:
             event = failover_event(fields)
             if isinstance(event, Timeline):
                 self.on_timeline(group, event, [*fields])
-            elif takeovers := self._takeovers.get(group):
-                newest = takeovers[max(takeovers)]
+            elif failovers := self._failovers.get(group):
+                newest = failovers[max(failovers)]
                 if len(newest.timeline.truncated) < TRUNCATED_MAX:
                     newest.timeline.truncated[event.node] = event.truncated_after
                     newest.names = [*self.fields_of(newest.timeline)]
 
     def on_timeline(self, group: str, timeline: Timeline, names: list[str]) -> None:
-        """Store the timeline of a takeover that has begun, within the limits."""
+        """Store the timeline of a failover that has begun, within the limits."""
         has_begun = timeline.state in BEGUN and "detecting" in timeline.times_ms
-        has_room = group in self._takeovers or len(self._takeovers) < RECORDS_MAX
+        has_room = group in self._failovers or len(self._failovers) < RECORDS_MAX
         known = self.timeline(group, timeline.ended_epoch)
         # Events that are replayed at start-up may arrive after newer ones.
         is_newest = known is None or _progress(timeline) >= _progress(known)
         if has_begun and has_room and is_newest and is_id(group):
-            takeovers = self._takeovers.setdefault(group, {})
-            takeovers[timeline.ended_epoch] = _KnownTakeover(group, timeline, _takeover(group, timeline), names)
-            if len(takeovers) > TAKEOVERS_PER_GROUP:
-                del takeovers[min(takeovers)]
+            failovers = self._failovers.setdefault(group, {})
+            failovers[timeline.ended_epoch] = _KnownFailover(group, timeline, _failover(group, timeline), names)
+            if len(failovers) > FAILOVERS_PER_GROUP:
+                del failovers[min(failovers)]
 
     # ---- other kinds: the record is derived from the map ----
 
@@ -232,9 +240,9 @@ def _progress(timeline: Timeline) -> tuple[int, bool]:
     return timeline.attempts, timeline.state == "completed"
 
 
-def _takeover(group: str, timeline: Timeline) -> OperationRecord:
+def _failover(group: str, timeline: Timeline) -> OperationRecord:
     times = timeline.times_ms
-    phases = {phase: times[step] for step, phase in TAKEOVER_PHASES.items() if times.get(step)}
+    phases = {phase: times[step] for step, phase in FAILOVER_PHASES.items() if times.get(step)}
     operation = operation_of("takeover", group, [*phases][-1], group, timeline.old_primary, timeline.new_primary)
     record = under_way(operation, phases)
     return _ended(record, "done", times.get("completed", 0)) if timeline.state == "completed" else record
@@ -243,19 +251,19 @@ def _takeover(group: str, timeline: Timeline) -> OperationRecord:
 class Reporter:
     """Publishes events, log lines and traces."""
 
-    def __init__(self, context: Context, operations: Operations, seed: bytes) -> None:
+    def __init__(self, context: CoordinatorContext, operations: Operations, seed: bytes) -> None:
         self._context, self._view, self._operations = context, context.view, operations
         self._subjects = context.config.subjects
-        self._tracer = Tracer(seed, lambda: context.now_ns, context.emit)
+        self._tracer = Tracer(seed, lambda: context.now_ns, context.add_effect)
 
     def publish(self, operations: Iterable[OperationRecord]) -> None:
         for operation in operations:
-            self._context.emit(Publish(self._subjects.operation_event(operation.id), operation.encode()))
+            self._context.add_effect(Publish(self._subjects.operation_event(operation.id), operation.encode()))
             trace_operation(operation, self._tracer)
 
     def on_map_change(self, old: ShardMap, new: ShardMap) -> None:
         """Log a change of the map, and publish the nodes whose state has changed."""
-        emit = self._context.emit
+        emit = self._context.add_effect
         emit(*notes_of(_changes(old, new)))
         moving = {shard.id for shard in old.changing if shard.taker}
         for id in [s.id for s in new.changing if s.id in moving and s.state is ShardState.NEW]:
@@ -271,7 +279,7 @@ class Reporter:
                 }
                 emit(Publish(self._subjects.node_event(id), encode_json(event)))
 
-    # ---- the timeline of a takeover ----
+    # ---- the timeline of a failover ----
 
     def on_suspicion(self, suspicion: Suspicion, is_suspected: bool) -> None:
         """Publish `detecting` for the groups that a suspected node leads, or `normal` if it has replied."""
@@ -282,7 +290,7 @@ class Reporter:
                 timeline.suspected, timeline.state = _suspected(suspicion), "detecting" if is_suspected else "normal"
                 self._publish_timeline(timeline)
 
-    def begin_takeover(self, old: Group, new: Group, outage: Outage | None) -> None:
+    def begin_failover(self, old: Group, new: Group, outage: Outage | None) -> None:
         """Publish `recovering`, unless the new epoch is a routine change or the group has never served."""
         view, now_ns = self._view, self._context.now_ns
         cause, outage = self._cause(old, new, outage)
@@ -303,7 +311,7 @@ class Reporter:
         self._publish_timeline(timeline)
 
     def _cause(self, old: Group, new: Group, outage: Outage | None) -> tuple[str, Outage | None]:
-        """Return the cause of a takeover (empty for a routine change), and the primary's outage if it is relevant."""
+        """Return the cause of a failover (empty for a routine change), and the primary's outage if it is relevant."""
         view, primary = self._view, old.member(old.primary)
         if new.recovered > old.recovered:
             return FORCED, None
@@ -319,14 +327,14 @@ class Reporter:
             return "its disk is full", None
         if old.primary != new.primary and old.primary in view.clocks.off:
             return "its clock is wrong", None
-        if self._operations.running_takeovers(old.id):
+        if self._operations.running_failovers(old.id):
             return "the previous attempt failed", None
         return "", None
 
-    def complete_takeovers(self, map: ShardMap, attempts: dict[str, Attempt]) -> None:
-        """Publish `completed` for the takeovers whose group is ACTIVE in a later epoch."""
+    def complete_failovers(self, map: ShardMap, attempts: dict[str, Attempt]) -> None:
+        """Publish `completed` for the failovers whose group is ACTIVE in a later epoch."""
         now_ms = self._context.now_ns // MILLISECOND_NS
-        for known in self._operations.running_takeovers():
+        for known in self._operations.running_failovers():
             group, ended = map.groups.get(known.group), known.timeline.ended_epoch
             if group is None and map.has_deleted(known.group, ended):
                 known.record = _ended(known.record, "given_up", now_ms)
@@ -344,18 +352,18 @@ class Reporter:
                     timeline.unknown_from_seq = None if timeline.old_primary in ends else timeline.longest[1] + 1
             timeline.duration_ms = _durations(times)
             for phase, took_ms in timeline.duration_ms.items():
-                self._operations.takeover_durations[phase].add(took_ms * MILLISECOND_NS)
+                self._operations.failover_durations[phase].add(took_ms * MILLISECOND_NS)
             self._publish_timeline(timeline)
             attributes = {"group": group.id, "epoch": group.epoch, "old_primary": timeline.old_primary}
             attributes |= {"new_primary": group.primary, "cause": timeline.cause}
-            _trace(f"failover {group.id}", attributes, _takeover(group.id, timeline), self._tracer)
-            self._context.emit(Note(summary(timeline)))
+            _trace(f"failover {group.id}", attributes, _failover(group.id, timeline), self._tracer)
+            self._context.add_effect(Note(summary(timeline)))
 
     def _publish_timeline(self, timeline: Timeline) -> None:
         timeline.coordinator = self._context.config.id
         fields = self._operations.fields_of(timeline)
         self._operations.on_timeline(timeline.group, timeline, [*fields])  # the next step may precede the echo
-        self._context.emit(Publish(self._subjects.failover_event(timeline.group), encode_json(fields)))
+        self._context.add_effect(Publish(self._subjects.failover_event(timeline.group), encode_json(fields)))
 
 
 def _detected(group: Group, epoch: int, at_ns: int) -> Timeline:
@@ -379,7 +387,7 @@ def _choice(group: Group, view: ClusterView) -> str:
 
 def _durations(times: dict[TimelineStep, int]) -> dict[str, int]:
     steps = [step for step in get_args(TimelineStep) if times.get(step)]
-    phases = {TAKEOVER_PHASES[a]: max(times[b] - times[a], 0) for a, b in pairwise(steps)}
+    phases = {FAILOVER_PHASES[a]: max(times[b] - times[a], 0) for a, b in pairwise(steps)}
     return {**phases, "total": max(times[steps[-1]] - times[steps[0]], 0)}
 
 

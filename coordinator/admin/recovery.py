@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.admin import RecoverRequest
     from bus_kv.protocol.ranges import HandOver
     from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
     from coordinator.view import ClusterView, Confirmed
 
 
@@ -54,7 +54,7 @@ DOWN_S = 60
 # ---- restore a lost map (R10) ----
 
 
-def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
+def collect_maps(context: CoordinatorContext, poll: Callable[[str], None]) -> None:
     """Request every node's newest map and heartbeat, if the store is empty or an operator wants a restore."""
     view, map = context.view, context.map
     if view.requests.restore or (map and not map.map_version and view.is_behind(map)):
@@ -63,7 +63,7 @@ def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
             poll(node)
 
 
-def _on_remembered(context: Context, node: str, reply: Remembered | Refused) -> None:
+def _on_remembered(context: CoordinatorContext, node: str, reply: Remembered | Refused) -> None:
     if isinstance(reply, Refused):
         return
     view = context.view
@@ -74,7 +74,7 @@ def _on_remembered(context: Context, node: str, reply: Remembered | Refused) -> 
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise MalformedRequest(f"map is not a shard map: {error!r}") from None
     if view.memory.is_foreign(map.cluster):
-        context.emit(*context.dropped.note_foreign(node))
+        context.add_effect(*context.dropped.note_foreign(node))
         return
     for record in [checked_group(record) for record in reply.records]:
         known = view.memory.records.get(record.id)
@@ -181,7 +181,7 @@ def _is_confirmed_latest(newest: ShardMap, view: ClusterView) -> bool:
     return True
 
 
-def finish_restore(context: Context, old: ShardMap, new: ShardMap) -> None:
+def finish_restore(context: CoordinatorContext, old: ShardMap, new: ShardMap) -> None:
     """Drop the collected maps once this coordinator has written a newer one."""
     view, newest = context.view, context.view.memory.newest
     if newest is None or new.map_version <= newest.map_version:
@@ -189,7 +189,7 @@ def finish_restore(context: Context, old: ShardMap, new: ShardMap) -> None:
     if old.map_version < newest.map_version:
         what = f"had version {old.map_version}" if old.map_version else "had lost it"
         text = f"the shard map is restored from version {newest.map_version}: its store {what}"
-        context.emit(Warn(text))
+        context.add_effect(Warn(text))
     view.requests.restore, view.memory.newest = False, None
     view.memory.lost_groups.clear()
     view.memory.records.clear()

@@ -15,7 +15,7 @@ from bus_kv.protocol.shard_map import NodeState
 
 if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import ShardMap
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
     from coordinator.view import ClusterView
 
 LISTEN_NS = 5 * SECOND_NS // 2
@@ -29,7 +29,7 @@ NAMED_MAX = 5
 class Coordinators:
     """Sends this coordinator's heartbeats, and keeps those of all coordinators in the cluster view."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: CoordinatorContext) -> None:
         self._context, self._beats = context, context.view.coordinators
         self._own = CoordinatorBeat(context.config.id, context.config.release)
         self._beats[self._own.coordinator] = self._own
@@ -52,7 +52,7 @@ class Coordinators:
     def beat(self, leaving: bool = False) -> None:
         subject = self._context.config.subjects.coordinator_heartbeat(self._own.coordinator)
         beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes)
-        self._context.emit(Publish(subject, beat.encode()))
+        self._context.add_effect(Publish(subject, beat.encode()))
 
     def on_heartbeat(self, beat: CoordinatorBeat) -> None:
         id = beat.coordinator

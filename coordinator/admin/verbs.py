@@ -469,7 +469,7 @@ class Admin:
         return self._change("reveal_keyspaces", "", partial(with_reveal, names, request.replace), check)
 
     def _check_room(self, map: ShardMap) -> None:
-        """Refuse a map that may not fit into one message. A tenth stays free, because takeovers enlarge records."""
+        """Refuse a map that may not fit into one message. A tenth stays free, because failovers enlarge records."""
         size = len(json.dumps(to_document(map), separators=(",", ":")))  # the stored encoding
         size -= len(',"state":"new","since":1') * len(map.changing)
         longest = max(map.nodes, key=len, default="")

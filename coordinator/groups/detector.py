@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
     from bus_kv.protocol.settings import Settings
     from bus_kv.protocol.shard_map import ShardMap
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
 
 PROBE_TIMEOUT_NS = 150 * MILLISECOND_NS
 """The last probe gets twice this time. After "no responders" the next probe follows sooner."""
@@ -274,7 +274,9 @@ class Detector:
 class Monitor:
     """Sends probes and heartbeat requests, and feeds valid heartbeats to the detector and the cluster view."""
 
-    def __init__(self, context: Context, detector: Detector, on_accepted: Callable[[Heartbeat], None]) -> None:
+    def __init__(
+        self, context: CoordinatorContext, detector: Detector, on_accepted: Callable[[Heartbeat], None]
+    ) -> None:
         self._context, self._detector, self._on_accepted = context, detector, on_accepted
         self.first_heartbeat_ns = NEVER_NS
         self._replaced: dict[str, tuple[str, Run]] = {}
@@ -355,7 +357,7 @@ class Monitor:
     def _is_foreign(self, beat: Heartbeat) -> bool:
         """Return whether the node belongs to another cluster (I7)."""
         if is_foreign := self._view.memory.is_foreign(beat.cluster):
-            self._context.emit(*self._context.dropped.note_foreign(beat.node))
+            self._context.add_effect(*self._context.dropped.note_foreign(beat.node))
         return is_foreign
 
     def _is_refused(self, beat: Heartbeat) -> bool:

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.codec import Position
     from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
     from coordinator.groups.roles import Members
     from coordinator.view import ClusterView
 
@@ -130,7 +130,7 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """
     is_requested = group.id in view.requests.failovers
     last = group.served
-    assert last is not None, "a takeover follows an active configuration"
+    assert last is not None, "a failover follows an active configuration"
     assert group.id not in view.memory.lost_groups, "R10: the map is restored first"
     present = tuple(m for m in last.members if view.is_up(m))
     others = tuple(m for m in present if not (is_requested and m.node == group.primary))
@@ -290,14 +290,14 @@ class Attempt:
         return min((knobs.step_retry_ms * MILLISECOND_NS) << min(refusals, 32), REFUSED_PAUSE_MAX_NS)
 
 
-class Takeovers:
+class Failovers:
     """Drives the attempts that this coordinator has recorded in the map, from the seal to the opening.
 
     It repeats each request until it has a reply, and tells `next_groups` how the attempts stand (`view.attempts`).
     Nothing here has to survive a crash: the next coordinator finds a RECOVERING record, and begins a later attempt.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: CoordinatorContext) -> None:
         self._context, self._view = context, context.view
         self.attempts: dict[str, Attempt] = {}
         self._refused: dict[str, tuple[Attempt, int]] = {}
@@ -359,7 +359,7 @@ class Takeovers:
         if attempt.opened:
             attempt.opened_ns = attempt.opened_ns or self._context.now_ns
             view.attempts.log_gaps.discard(group.id)
-            # The last heartbeat predates the opening. Update it, or it would trigger another takeover.
+            # The last heartbeat predates the opening. Update it, or it would trigger another failover.
             if report := view.primary_report(group):
                 report.epoch, report.nonce, report.status = group.epoch, group.nonce, "opened"
         if isinstance(reply, Refused):
@@ -419,7 +419,7 @@ class Takeovers:
                 continue
             if (report.epoch, report.nonce, report.status) == (group.epoch, group.nonce, "opened"):
                 body = encode(Activate(group))
-                self._context.emit(Publish(self._context.config.subjects.node_inbox(node), body))
+                self._context.add_effect(Publish(self._context.config.subjects.node_inbox(node), body))
 
     @property
     def is_busy(self) -> bool:

@@ -284,7 +284,7 @@ def _shard_id(keyspace: str, number: int, map: ShardMap) -> str:
 
 
 def without_node(node: str, old: ShardMap) -> ShardMap:
-    """Remove a node, unless it is in use or a takeover may still have to seal its replica."""
+    """Remove a node, unless it is in use or a failover may still have to seal its replica."""
     is_sealed = any(
         group.last_active and node in {member.node for member in group.last_active.members}
         for group in old.groups.values()

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.ranges import HandOver
     from bus_kv.protocol.shard_map import Group, Shard, ShardMap
-    from coordinator.context import Context
+    from coordinator.context import CoordinatorContext
     from coordinator.view import ClusterView
 
 REFUSAL_RETRY_NS = 50 * MILLISECOND_NS
@@ -57,7 +57,7 @@ def awaits_logs(map: ShardMap) -> bool:
 class RangeOrders:
     """Sends each primary its order and records the confirmation (H2)."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: CoordinatorContext) -> None:
         self._context = context
         self._sent: dict[str, tuple[int, int]] = {}
         """Group -> the map version of its last order, and the time to resend it."""

@@ -1,4 +1,4 @@
-"""A node's side of a failover (a *takeover*), in the order in which it happens.
+"""A node's side of a failover, in the order in which it happens.
 
 Every change of a group's primary or members begins a new epoch. A coordinator drives it in four steps:
 
@@ -57,7 +57,7 @@ class _Opening:
     reply: Reply[Opened]
 
 
-class Takeover:
+class Failover:
     """Checks each step against the replica's promise. It keeps no state, so a repeated message does no harm."""
 
     def __init__(self, node: Context, membership: Membership, beat: Callable[[], None]) -> None:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json, unshaped
-from bus_kv.protocol.events import TruncationEvent
 from bus_kv.protocol.messages.base import FetchPiece, Large, Piece, encode, to_wire
+from bus_kv.protocol.messages.events import TruncationEvent
 from bus_kv.protocol.messages.replication import Notices, ToReplica
 from bus_kv.protocol.requests import SLICE_NUMBERS
 from nodes.context import Context, TimedComponent
@@ -45,7 +45,7 @@ class Transport:
         self.notices.setdefault(node, {})[type(notice), notice.group] = notice
 
     def announce_truncation(self, row: Truncation) -> None:
-        """Publish that a takeover has truncated entries here."""
+        """Publish that a failover has truncated entries here."""
         config = self._node.config
         event = unshaped(TruncationEvent(row.group, config.id, row.last))
         self._node.add_effect(Publish(config.subjects.failover_event(row.group), encode_json(event)))
@@ -112,7 +112,7 @@ of a later epoch.
 
 CHANGES_MAX = 250
 PAUSE_NS = 10 * MILLISECOND_NS
-"""Subscriptions change in steps, so that thousands of shards do not delay a takeover."""
+"""Subscriptions change in steps, so that thousands of shards do not delay a failover."""
 
 
 class Subscriptions(TimedComponent):

@@ -251,7 +251,7 @@ class Follower:
 
 
 @dataclass(slots=True)
-class _Source:
+class _Fetching:
     source: Member
     goal: Position | None
     on_reached: Callable[[], None]
@@ -267,10 +267,10 @@ class CatchUp:
 
     def __init__(self, log: LocalLog, append: Callable[[Position, list[bytes]], Position | None]) -> None:
         self._log, self._append = log, append
-        self._fetch: _Source | None = None
+        self._fetch: _Fetching | None = None
         self._request_number = 0
         """Number of the request in flight. Replies to earlier requests are ignored."""
-        self._asked: tuple[_Source, Position] | None = None
+        self._asked: tuple[_Fetching, Position] | None = None
         """The request that has no reply yet. A repeat keeps its number, because a large reply may only be slow."""
         self.retry_ns = NEVER_NS
 
@@ -285,7 +285,7 @@ class CatchUp:
         assert self._log.status not in LEADING, "R7: a primary catches up before it opens its epoch"
         if self._fetch is not None and (self._fetch.source, self._fetch.goal) == (source, goal):
             return None
-        self._fetch = _Source(source, goal, on_reached, on_failed)
+        self._fetch = _Fetching(source, goal, on_reached, on_failed)
         if self._log.last[1] < self._log.base_seq:  # emptied, or in the middle of a snapshot
             return self._fail(self._fetch)
         return self._request(self._fetch, self._log.last)
@@ -297,7 +297,7 @@ class CatchUp:
         if self._fetch is not None and self.retry_ns <= now_ns:
             self._request(self._fetch, self._log.last)
 
-    def _request(self, fetch: _Source, after: Position) -> None:
+    def _request(self, fetch: _Fetching, after: Position) -> None:
         log = self._log
         if self._asked is None or self._asked[0] is not fetch or self._asked[1] != after:
             self._request_number += 1
@@ -332,7 +332,7 @@ class CatchUp:
             elif reply.entries:
                 self._request(fetch, end or log.last)
 
-    def _fail(self, fetch: _Source) -> None:
+    def _fail(self, fetch: _Fetching) -> None:
         """Give up: the source has trimmed the entries, or they cannot be applied here."""
         self.stop()
         if fetch.goal is not None:

@@ -88,7 +88,7 @@ class ReplicatedLog(LocalLog):
         self._queues = [Waiters() for _ in range(4)]
         self._await_disk, self._await_commit, self._await_round, self._await_all = self._queues
 
-    # ---- a takeover: promise, open, activate ----
+    # ---- a failover: promise, open, activate ----
 
     def promise(self, epoch: int, nonce: str) -> None:
         """Refuse all earlier attempts from now on. The caller replies only when this is durable (R1)."""

@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from bus_kv.core.operations import began_ms
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import decode_body, shaped, unshaped
-from bus_kv.protocol.events import Timeline
+from bus_kv.protocol.messages.events import Timeline
 from nodes.status import reports as views
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def nodes(node: Context) -> Rows:
 
 
 def failovers(events: list[bytes]) -> Rows:
-    """Return one row per takeover from failover events, which are given oldest first."""
+    """Return one row per failover from failover events, which are given oldest first."""
     latest: dict[tuple[str, int], Timeline] = {}
     for body in events:
         with suppress(MalformedRequest):  # a node's report, or a forged event

@@ -68,7 +68,7 @@ class _Query:
 
 
 @dataclass(slots=True)
-class _Stream:
+class _NodeScan:
     """The part of a scan that one node serves."""
 
     number: int = 0
@@ -80,7 +80,7 @@ class _Stream:
 @dataclass(slots=True)
 class _Scan:
     wanted: RowsWanted
-    streams: dict[str, _Stream]
+    streams: dict[str, _NodeScan]
     """The nodes that have more rows."""
     pieces: deque[bytes] = field(default_factory=deque)
 
@@ -322,7 +322,7 @@ class SqlGateway:
             return None
         if wanted.scan > attempt.last_scan:
             attempt.last_scan = wanted.scan
-            attempt.scans[wanted.scan] = _Scan(wanted, {id: _Stream() for id in attempt.shards})
+            attempt.scans[wanted.scan] = _Scan(wanted, {id: _NodeScan() for id in attempt.shards})
             if len(attempt.scans) > SCANS_MAX:
                 del attempt.scans[next(iter(attempt.scans))]
         scan = attempt.scans.pop(wanted.scan, None)

@@ -9,7 +9,7 @@ from bus_kv.core.machine import Halt, Publish
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_json, unshaped
-from bus_kv.protocol.events import SuspectEvent, decode_suspicion
+from bus_kv.protocol.messages.events import SuspectEvent, decode_suspicion
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.messages.inbox import Hello, Present
 from bus_kv.protocol.shard_map import settings_of

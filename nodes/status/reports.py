@@ -8,7 +8,17 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, majority, settings_of
-from bus_kv.protocol.status import ClusterStats, GroupStats, Health, NodeStats, ReplicaStats, ShardStats, Suspect
+from bus_kv.protocol.status import (
+    FORBIDDEN_TROUBLE,
+    SUBSCRIPTIONS_WARNING,
+    ClusterStats,
+    GroupStats,
+    Health,
+    NodeStats,
+    ReplicaStats,
+    ShardStats,
+    Suspect,
+)
 from nodes.status.heartbeats import heartbeat_of
 from nodes.status.readiness import why_not_ready
 
@@ -74,7 +84,7 @@ def _lowered_floors(node: Context) -> list[str]:
 
 def _subscription_limits(beats: Beats) -> list[str]:
     limited = ", ".join([id for id, beat in sorted(beats.items()) if beat.is_short_of_subscriptions][:10])
-    return [f"NATS limits the subscriptions of {limited}, so more plain requests are forwarded"] if limited else []
+    return [f"{SUBSCRIPTIONS_WARNING} of {limited}, so more plain requests are forwarded"] if limited else []
 
 
 def _node_reasons(node: Context, beats: Beats) -> list[str]:
@@ -98,7 +108,7 @@ def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
     if known.state is NodeState.DOWN:
         trouble, forbidden, strains = f"is {known.state}", "", []
     if forbidden:
-        forbidden = f"was forbidden by NATS to {forbidden}, so requests may get no reply"
+        forbidden = f"{FORBIDDEN_TROUBLE} to {forbidden}, so requests may get no reply"
     return [text for text in (trouble, forbidden, *strains, clock_trouble(known)) if text]
 
 

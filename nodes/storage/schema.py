@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.ranges import Ranges
 
 ROLLED_BACK = 255
-"""Outcome of an operation that a takeover has undone. It never appears in a log entry."""
+"""Outcome of an operation that a failover has undone. It never appears in a log entry."""
 
 _OPLOG_COLUMNS = """
     space INTEGER USING COMPRESSION RLE,

@@ -17,7 +17,7 @@ from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.core.samples import SamplesReply
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable, UnknownVerb
 from bus_kv.protocol.codec import decode_body, shaped
-from bus_kv.protocol.events import Timeline, failover_event
+from bus_kv.protocol.messages.events import Timeline, failover_event
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.status import ClusterStats, Health
 from bus_kv.runtime.nats_bus import NatsBus

@@ -14,7 +14,7 @@ from observability.console.monitor import Probed
 from observability.console.text import escaped
 
 if TYPE_CHECKING:
-    from bus_kv.protocol.events import ClusterOperation
+    from bus_kv.protocol.messages.events import ClusterOperation
     from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
     from bus_kv.protocol.status import ClusterStats
     from observability.console.monitor import ClusterMonitor, TakeoverShown

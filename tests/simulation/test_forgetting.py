@@ -33,7 +33,7 @@ def order(story: Story, verb: str, **fields: Any) -> None:
     story.cluster.bus.publish(story.client, subject, encode_json(fields), "_INBOX.client.0.0")
 
 
-def test_a_store_that_forgot_a_takeover_is_noticed_and_restored() -> None:
+def test_a_store_that_forgot_a_failover_is_noticed_and_restored() -> None:
     """The new primary and the coordinator crash. The replicas then refuse seals that are based on the old map."""
     story = Story()
     cluster, store = story.cluster, story.cluster.store

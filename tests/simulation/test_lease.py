@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.process import Process
 
 LONG_MS = 1000
-"""The lease of the stories. A takeover takes some 30 ms, so even a tenth of this lease is enough for a stale read."""
+"""The lease of the stories. A failover takes some 30 ms, so even a tenth of this lease is enough for a stale read."""
 GET = {"ops": [{"op": "get", "key": b"k"}]}
 SCAN: dict[str, Any] = {"scan": {}}
 REPLICATION = ("append", "notices")
@@ -122,7 +122,7 @@ class Leased(Stage):
             self.ask(GET)
             self.rest(100)
 
-    # ---- the takeover ----
+    # ---- the failover ----
 
     def replace_primary(self, while_reading: bool = False, verb: str = "failover", **fields: Any) -> None:
         """Let another member take over and overwrite the key."""
@@ -185,7 +185,7 @@ def a_later_attempt_seals_again() -> None:
     the_first_replies_to_a_seal_are_lost(step_retry_ms=60_000, attempt_timeout_ms=50, heartbeat_interval_s=0.2)
 
 
-def grants_arrive_after_the_takeover() -> None:
+def grants_arrive_after_the_failover() -> None:
     stage = Leased()
     stage.is_lost = lambda _sender, to, type: (to, type) == (stage.old.name, "notices")
     stage.ask({**GET, "consistency": "all"})
@@ -275,7 +275,7 @@ STORIES: dict[Callable[[], None], Callable[[pytest.MonkeyPatch], None]] = {
     the_backups_restart_after_granting: planted.no_wait_after_a_restart,
     the_seal_is_repeated: planted.a_second_seal_reports_no_rest,
     a_later_attempt_seals_again: planted.a_second_seal_reports_no_rest,
-    grants_arrive_after_the_takeover: planted.lease_begins_at_the_acknowledgement,
+    grants_arrive_after_the_failover: planted.lease_begins_at_the_acknowledgement,
     only_a_learner_hears_the_primary: planted.a_learner_grants,
     one_of_four_backups_hears_the_primary: planted.one_backup_suffices,
     only_the_sealed_backups_hear_the_primary: planted.a_sealed_member_still_grants,

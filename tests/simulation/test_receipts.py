@@ -100,7 +100,7 @@ class Writer:
             query.replied_ns, query.state = self.world.now_ns, outcome["state"]
             self.queries.append(query)
         elif self.stopped:
-            self.call(query)  # a takeover may have begun in the moment of healing
+            self.call(query)  # a failover may have begun in the moment of healing
 
     def on_put(self, outcome: Any) -> None:
         if isinstance(outcome, Receipt) and outcome.version is not None:

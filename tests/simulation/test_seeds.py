@@ -16,7 +16,7 @@ from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
 from bus_kv.core.disk import NEVER_MS, Trim
 from bus_kv.protocol import batch as b
-from nodes.groups.failover import Takeover
+from nodes.groups.failover import Failover
 from nodes.kv import expiry, store
 from nodes.kv.dedup import DedupWindow, FirstResult, Runs
 from nodes.kv.flush import Flusher
@@ -103,7 +103,7 @@ def ack_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReplicatedLog, "reply_when_durable", answer)
 
 
-def dedup_lost_at_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
+def dedup_lost_at_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node remembers only requests that it evaluated, not those that it received or replayed."""
     apply = Store.apply
 
@@ -175,9 +175,9 @@ def loaded_records_replace_newer_ones(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted node resumes the epoch that it opened before the crash."""
-    follow = Takeover.take_role
+    follow = Failover.take_role
 
-    def resume(self: Takeover, group: Group) -> None:
+    def resume(self: Failover, group: Group) -> None:
         replica = self._node.replicas.try_use(group.id)
         own = group.primary == self._node.config.id and group.epoch == (replica and replica.log.opened_epoch)
         if replica is not None and replica.log.status is Status.NO_ROLE and own:
@@ -186,7 +186,7 @@ def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None
             replica.log.progress, replica.log.status = replication, Status.OPENED
         follow(self, group)
 
-    monkeypatch.setattr(Takeover, "take_role", resume)
+    monkeypatch.setattr(Failover, "take_role", resume)
 
 
 def seal_reported_before_it_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -272,7 +272,7 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     ("plant", "promise"),
     [
         (ack_before_fsync, "durability|linearizability|R4"),
-        slow(dedup_lost_at_takeover, "exactly once|definite|R6"),
+        slow(dedup_lost_at_failover, "exactly once|definite|R6"),
         slow(restarted_primary_resumes_its_epoch, "R7"),
         slow(seal_reported_before_it_is_durable, "R1"),
         slow(serves_before_active, "step 4"),

@@ -257,7 +257,7 @@ def decision_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LockTable, "_record_commit", lambda self, step: None)
 
 
-def holds_lost_at_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
+def holds_lost_at_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new primary forgets the holds of the old one."""
     activate = ReplicatedLog.activate
 
@@ -275,7 +275,7 @@ def holds_lost_at_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (hold_dropped_without_a_decision, "executor"),
         (decision_not_kept, "executor"),
-        (holds_lost_at_a_takeover, "participant"),
+        (holds_lost_at_a_failover, "participant"),
     ],
 )
 def test_a_planted_bug_is_caught(

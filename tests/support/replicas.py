@@ -48,7 +48,7 @@ def log_of(cluster: Cluster, node: str) -> list[Row]:
 
 
 def discarded_of(cluster: Cluster, node: str) -> list[LogEntry]:
-    """Return the entries that were truncated from a node's log after a takeover."""
+    """Return the entries that were truncated from a node's log after a failover."""
     return [decode_entry(body) for (body,) in _rows(cluster.data(node), "SELECT body FROM discarded")]
 
 

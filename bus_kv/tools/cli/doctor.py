@@ -20,6 +20,7 @@ from bus_kv.protocol.admin_replies import (
     UpgradeStatus,
 )
 from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.status import FORBIDDEN_TROUBLE, PAYLOAD_REASON, SUBSCRIPTIONS_WARNING
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.tools.cli.output import ids_text, time_text
@@ -85,7 +86,7 @@ async def _examine(db: Client) -> list[Finding]:
         _nodes(stats),
         *await _coordinator(db),
         await _serving(db, health, map),
-        *[_limit(text) if text.startswith("NATS") else _floor(text) for text in health.warnings],
+        *[_limit(text) if text.startswith(SUBSCRIPTIONS_WARNING) else _floor(text) for text in health.warnings],
         *_keyspaces(map),
         _members(stats, health.serving),
         _zones(stats),
@@ -105,7 +106,7 @@ def _limit(warning: str) -> Finding:
 
 
 def _payload(health: Health) -> list[Finding]:
-    found = "; ".join([text for text in health.reasons if text.startswith("max_payload")])
+    found = "; ".join([text for text in health.reasons if text.startswith(PAYLOAD_REASON)])
     advice = "give all NATS servers, accounts and users the same max_payload"
     return [Finding("payload", False, found, advice)] if found else []
 
@@ -118,7 +119,7 @@ def _nodes(stats: ClusterStats) -> Finding:
     if not troubles:
         return Finding("nodes", True, found)
     advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
-    if any("forbidden" in trouble for trouble in troubles):
+    if any(FORBIDDEN_TROUBLE in trouble for trouble in troubles):
         advice = "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow"
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 

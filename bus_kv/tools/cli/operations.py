@@ -10,7 +10,7 @@ import typer
 
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.protocol.codec import shaped, unshaped
-from bus_kv.protocol.events import OperationRecord, Timeline
+from bus_kv.protocol.messages.events import OperationRecord, Timeline
 from bus_kv.tools.cli.admin import ShardOrGroup, whole_group
 from bus_kv.tools.cli.command import Call, CommandFailed
 from bus_kv.tools.cli.output import time_text
@@ -23,11 +23,11 @@ BAR_CHARS = 20
 
 
 async def operations_list(call: Call) -> None:
-    """List the moves, copies, drains and takeovers in progress.
+    """List the moves, copies, drains and failovers in progress.
 
     A move or a copy puts a replica of a group on another node; progress is the fraction copied so far.
     The kind "shards" moves shards between groups. A drain ends when the node has no replicas left.
-    A group has no primary during a takeover. To follow operations live: nats sub 'bkv.event.operation.>'
+    A group has no primary during a failover. To follow operations live: nats sub 'bkv.event.operation.>'
 
     - `bus-kv operations list`
     """
@@ -46,10 +46,10 @@ async def operations_show(
 ) -> None:
     """Show a current or recent operation, and when each of its phases began.
 
-    Coordinators keep the last five takeovers of each group and the last 100 other operations.
+    Coordinators keep the last five failovers of each group and the last 100 other operations.
 
     - `bus-kv operations show move-g1`
-    - `bus-kv operations show takeover-g1`
+    - `bus-kv operations show failover-g1`
     """
     found = (await call.admin("operations", {"id": id}))["operations"]
     if not found:
@@ -95,9 +95,9 @@ async def explain_failover(
         str | None, typer.Argument(metavar="[SHARD]", help="Shard id or group id.", show_default=False)
     ] = None,
 ) -> None:
-    """Explain the last takeover: its cause, its steps, and the choice of the new primary.
+    """Explain the last failover: its cause, its steps, and the choice of the new primary.
 
-    With --json, print the last five takeovers of each group. To follow takeovers live:
+    With --json, print the last five failovers of each group. To follow failovers live:
     nats sub 'bkv.event.failover.>'
 
     - `bus-kv explain failover`

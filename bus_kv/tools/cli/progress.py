@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from bus_kv.client.client import Client
-    from bus_kv.protocol.events import ClusterOperation
+    from bus_kv.protocol.messages.events import ClusterOperation
     from bus_kv.tools.cli.command import Call
 
 T = TypeVar("T")

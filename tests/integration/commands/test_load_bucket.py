@@ -220,7 +220,7 @@ def test_every_form_of_a_ttl_is_understood() -> None:
 
 
 @pytest.mark.slow
-async def test_follow_applies_every_change_through_a_restart_of_nats_and_a_takeover(
+async def test_follow_applies_every_change_through_a_restart_of_nats_and_a_failover(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
     async with (

@@ -1,4 +1,4 @@
-"""Failure detection at default settings, and the events and reports of a takeover."""
+"""Failure detection at default settings, and the events and reports of a failover."""
 
 import asyncio
 import json
@@ -149,7 +149,7 @@ async def test_backups_detect_the_death_of_an_idle_primary(cluster: Cluster) -> 
 
 
 @pytest.mark.slow
-async def test_explain_describes_a_takeover_after_coordinator_changes(cluster: Cluster) -> None:
+async def test_explain_describes_a_failover_after_coordinator_changes(cluster: Cluster) -> None:
     nothing = await cluster.command("explain", "failover")
     assert (nothing.code, "no takeover of any group is known" in nothing.text) == (0, True)
     cluster.start_coordinator("c2")
@@ -183,7 +183,7 @@ async def test_explain_describes_a_takeover_after_coordinator_changes(cluster: C
 
 @pytest.mark.slow
 async def test_a_returning_primary_reports_its_truncation(cluster: Cluster) -> None:
-    """Only the old primary has the write at ONE. The takeover reports the first seq that may be lost."""
+    """Only the old primary has the write at ONE. The failover reports the first seq that may be lost."""
     events = Events()
     await events.listen(cluster)
     await cluster.bus.ok("put", key="a", value="1", consistency="all")

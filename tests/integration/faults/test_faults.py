@@ -93,7 +93,7 @@ async def test_health_recovers_when_a_paused_primary_resumes(alone: Cluster) -> 
 
 
 @pytest.mark.slow
-async def test_health_recovers_after_a_takeover(cluster: Cluster) -> None:
+async def test_health_recovers_after_a_failover(cluster: Cluster) -> None:
     cluster.kill("n1")
     await until(lambda: is_down(cluster.bus, "n1"))
     await cluster.wait_healthy()

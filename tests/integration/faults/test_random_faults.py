@@ -75,7 +75,7 @@ class Faults:
 
 @pytest.mark.slow
 async def test_random_faults_lose_nothing(nats_url: str, tmp_path: Path) -> None:
-    """Heartbeats are frequent enough that the longer pauses cause takeovers."""
+    """Heartbeats are frequent enough that the longer pauses cause failovers."""
     async with cluster_on(nats_url, tmp_path, nodes=3, heartbeat_interval_s=0.2, **SHORT_LOGS) as cluster:
         cluster.start_coordinator("c2")
         recorder, faults = Recorder(cluster, levels=LEVELS), Faults(cluster, SEED)

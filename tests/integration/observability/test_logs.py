@@ -11,7 +11,7 @@ def messages(cluster: Cluster, name: str) -> list[str]:
     return [json.loads(line)["message"] for line in cluster.log(name).splitlines()]
 
 
-async def test_logs_report_roles_members_and_takeovers(nats_url: str, tmp_path: Path) -> None:
+async def test_logs_report_roles_members_and_failovers(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
         primary = await cluster.primary()
         cluster.kill(primary)

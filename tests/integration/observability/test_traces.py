@@ -283,7 +283,7 @@ async def test_an_unreachable_collector_blocks_no_process(
         assert code == 0, log
 
 
-# ---- several groups, and a takeover: the last tests, since they change the cluster ----
+# ---- several groups, and a failover: the last tests, since they change the cluster ----
 
 
 async def test_a_transaction_is_one_tree_over_its_groups(db: Client, tracer: Tracer, collector: Collector) -> None:
@@ -299,7 +299,7 @@ async def test_a_transaction_is_one_tree_over_its_groups(db: Client, tracer: Tra
     await collector.until_tree(trace_of(span), f"order\n  txn default\n    gateway txn{''.join(steps)}")
 
 
-async def test_a_takeover_is_a_trace_of_its_own(
+async def test_a_failover_is_a_trace_of_its_own(
     cluster: Cluster, db: Client, tracer: Tracer, collector: Collector
 ) -> None:
     old = await cluster.primary()
@@ -307,13 +307,13 @@ async def test_a_takeover_is_a_trace_of_its_own(
     with tracer.start_as_current_span("patient") as span:
         await db.put("during", "1")
 
-    takeover = await collector.until_found("failover g1", bus_kv__old_primary=old)
+    failover = await collector.until_found("failover g1", bus_kv__old_primary=old)
 
     phases = "  announcing\n  detecting\n  opening\n  sealing"
-    await collector.until_tree(takeover.trace_id, f"failover g1\n{phases}")
-    assert takeover.attributes["bus_kv.new_primary"] == await cluster.primary()
-    assert takeover.attributes["bus_kv.epoch"] == (await cluster.shard())["epoch"]
-    assert takeover.service == "bus_kv-coordinator"
+    await collector.until_tree(failover.trace_id, f"failover g1\n{phases}")
+    assert failover.attributes["bus_kv.new_primary"] == await cluster.primary()
+    assert failover.attributes["bus_kv.epoch"] == (await cluster.shard())["epoch"]
+    assert failover.service == "bus_kv-coordinator"
     # The killed primary exported no span. Its successor executed the put.
     done = "put s1\n      log commit\n      replicate"
 

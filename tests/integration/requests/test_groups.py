@@ -52,7 +52,7 @@ async def table(cluster: Cluster, command: str, column: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-async def test_the_subjects_of_shards_follow_split_takeover_and_merge(cluster: Cluster) -> None:
+async def test_the_subjects_of_shards_follow_split_failover_and_merge(cluster: Cluster) -> None:
     async def owners(shard: str) -> list[str]:
         """Send keys of both shards to this shard's subject. Return the shards named in the reply."""
         epoch = (await cluster.shard())["epoch"]

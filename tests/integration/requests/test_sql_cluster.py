@@ -403,11 +403,11 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str,
             await progress()
             checking.cancel()
 
-        [takeover, *_] = await rows(
+        [failover, *_] = await rows(
             "SELECT f.state, duration_ms >= 0, time < now(), weight FROM failovers f "
             f"JOIN nodes ON node = new_primary WHERE old_primary = '{victim}' ORDER BY time"
         )
-        assert takeover == ["completed", True, True, 1]
+        assert failover == ["completed", True, True, 1]
 
 
 @pytest.mark.slow

@@ -252,7 +252,7 @@ async def test_a_team_that_forgets_its_keyspace_is_told_what_to_set(company: Com
 
 
 @pytest.mark.slow
-async def test_teams_follow_a_takeover(company: Company) -> None:
+async def test_teams_follow_a_failover(company: Company) -> None:
     cluster = company.cluster
     async with company.client("ALL") as everything, company.client("SHOP") as shop:
         shard = (await shop.put("counter", "0", **ORDERS)).shard

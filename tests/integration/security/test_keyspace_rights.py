@@ -330,7 +330,7 @@ async def test_a_reply_subject_gives_a_user_no_rights_of_a_node(cluster: Cluster
 
 
 @pytest.mark.slow
-async def test_a_user_follows_a_move_and_a_takeover_without_events(cluster: Cluster) -> None:
+async def test_a_user_follows_a_move_and_a_failover_without_events(cluster: Cluster) -> None:
     async with connected(cluster, "shop") as db:
         shard = (await db.put("counter", "0", **ORDERS)).shard
         async with bus_kv.connect(cluster.url, root=ROOT, **user("operator")) as operator:

@@ -16,11 +16,11 @@ from bus_kv.protocol import transactions as t
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.events import OperationEvent, SuspectEvent
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
 from bus_kv.protocol.messages import heartbeat, inbox
 from bus_kv.protocol.messages.base import NodeRequest, checked_group, replies_to
 from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
+from bus_kv.protocol.messages.events import OperationEvent, SuspectEvent
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.replication import NOTICES, AppendEntries
 from bus_kv.protocol.public_map import PublicMap

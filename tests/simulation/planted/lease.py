@@ -11,7 +11,7 @@ from bus_kv.core.machine import Received
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.replication import Ack, FromPrimary
 from coordinator.groups.failover import Attempt
-from nodes.groups.failover import Takeover
+from nodes.groups.failover import Failover
 from nodes.node import NodeMachine
 from nodes.replication import lease
 from nodes.replication.follower import Follower
@@ -39,13 +39,13 @@ def no_wait_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def a_second_seal_reports_no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member forgets its grants when it has reported them once."""
-    on_seal = Takeover.on_seal
+    on_seal = Failover.on_seal
 
-    def forget(self: Takeover, seal: Seal, reply: Reply[Sealed]) -> None:
+    def forget(self: Failover, seal: Seal, reply: Reply[Sealed]) -> None:
         on_seal(self, seal, reply)
         self._node.replicas[seal.record.id].log.lease._granted_until_ns = 0
 
-    monkeypatch.setattr(Takeover, "on_seal", forget)
+    monkeypatch.setattr(Failover, "on_seal", forget)
 
 
 def lease_begins_at_the_acknowledgement(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from coordinator.coordinator import CoordinatorMachine
 from coordinator.groups import failover, roles
 from coordinator.groups.failover import Attempt
 from coordinator.groups.roles import reconfigured
-from nodes.groups.failover import Takeover
+from nodes.groups.failover import Failover
 from nodes.kv.store import Store
 from nodes.kv.table import UNKNOWN
 from nodes.replication.follower import Follower
@@ -135,10 +135,10 @@ def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
         return next_map(old, heard, knobs, nonce)
 
     def keep(self: CoordinatorMachine, map: Any) -> None:
-        opened = {id: attempt for id, attempt in self._takeovers.attempts.items() if attempt.opened}
+        opened = {id: attempt for id, attempt in self._failovers.attempts.items() if attempt.opened}
         take_map(self, map)
         for id, attempt in opened.items():
-            self._takeovers.attempts.setdefault(id, attempt)
+            self._failovers.attempts.setdefault(id, attempt)
 
     take_map = CoordinatorMachine._on_map
     monkeypatch.setattr(CoordinatorMachine, "_on_map", keep)
@@ -160,9 +160,9 @@ def higher_epoch_without_a_promise(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """A seal report omits entries in flight, which are acknowledged later."""
-    on_seal = Takeover.on_seal
+    on_seal = Failover.on_seal
 
-    def short(self: Takeover, seal: Seal, reply: Callable) -> None:
+    def short(self: Failover, seal: Seal, reply: Callable) -> None:
         held = self._node.replicas.try_use(seal.record.id)
         durable = [e.end for e in held.log.tail.entries if e.end[1] <= held.log.durable_seq] if held else []
 
@@ -173,7 +173,7 @@ def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None
 
         on_seal(self, seal, tell)
 
-    monkeypatch.setattr(Takeover, "on_seal", short)
+    monkeypatch.setattr(Failover, "on_seal", short)
 
 
 def commit_seq_beyond_the_match(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -331,7 +331,7 @@ def cut_below_commit_seq(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def forgetting_is_not_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """A replica accepts a seal from a map that lacks its promise."""
-    monkeypatch.setattr(Takeover, "_has_map_lost_data", lambda *_: False)
+    monkeypatch.setattr(Failover, "_has_map_lost_data", lambda *_: False)
 
 
 def wiped_node_keeps_its_incarnation(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -346,7 +346,7 @@ def _keeps_a_copy(roles: Group | Configuration, lost: set[str]) -> bool:
 
 
 def _is_noticed(old: Group, now: Group) -> bool:
-    """Return whether every takeover under the old record either fails or sees all later commits.
+    """Return whether every failover under the old record either fails or sees all later commits.
 
     Two seal quorums of an odd number of members intersect, and the common member has the promise that the store
     lost. With an even number, or if W exceeds a majority, they may be disjoint.

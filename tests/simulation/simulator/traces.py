@@ -125,7 +125,7 @@ def put_at_each_level() -> Story:
     return story
 
 
-def takeover_with_three() -> Story:
+def failover_with_three() -> Story:
     story = Story()
     story.say("A put, and then the primary is killed.")
     story.put("apple", "1")
@@ -141,7 +141,7 @@ def takeover_with_three() -> Story:
     return story
 
 
-def takeover_with_two() -> Story:
+def failover_with_two() -> Story:
     story = Story(nodes=2)
     story.say("Two members: W is 2, one seal is enough. With min_copies 1 the survivor continues alone.")
     story.cluster.order(story.client, "config", min_copies=1)
@@ -201,7 +201,7 @@ def returning_primary_is_cut() -> Story:
 
 STORIES = {
     story.__name__: story
-    for story in (put_at_each_level, takeover_with_three, takeover_with_two, lagging_replica, returning_primary_is_cut)
+    for story in (put_at_each_level, failover_with_three, failover_with_two, lagging_replica, returning_primary_is_cut)
 }
 
 

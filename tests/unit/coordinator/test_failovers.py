@@ -1,4 +1,4 @@
-"""The records of takeovers, built from events that arrive in any order."""
+"""The records of failovers, built from events that arrive in any order."""
 
 from typing import Any
 
@@ -7,11 +7,11 @@ import pytest
 from bus_kv.core.machine import Span
 from bus_kv.core.operations import operation_of
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.events import OperationKind, OperationRecord
+from bus_kv.protocol.messages.events import OperationKind, OperationRecord
 from bus_kv.protocol.shard_map import Member, ShardMap
 from bus_kv.subjects import Subjects
-from coordinator.admin.operations import ENDED_MAX, RECORDS_MAX, TAKEOVERS_PER_GROUP, Operations, Reporter, under_way
-from coordinator.context import Context, CoordinatorConfig
+from coordinator.admin.operations import ENDED_MAX, FAILOVERS_PER_GROUP, RECORDS_MAX, Operations, Reporter, under_way
+from coordinator.context import CoordinatorConfig, CoordinatorContext
 from tests.support.maps import a_group, a_map
 
 GROUP = a_group(epoch=9, nonce="t", members=(Member("n1", "i"),))
@@ -30,14 +30,14 @@ def timeline(ended: int, state: str) -> dict[str, Any]:
 
 def complete(operations: Operations, map: ShardMap) -> list[Span]:
     """Show this map to the coordinator at time 2 s. Return the spans that it emits."""
-    context = Context(CoordinatorConfig("c1", Subjects("t"), str), Knobs(), lambda _: None)
+    context = CoordinatorContext(CoordinatorConfig("c1", Subjects("t"), str), Knobs(), lambda _: None)
     context.now_ns = 2 * SECOND_NS
-    Reporter(context, operations, b"s").complete_takeovers(map, {})
+    Reporter(context, operations, b"s").complete_failovers(map, {})
     return [effect for effect in context.effects if isinstance(effect, Span)]
 
 
 @pytest.mark.parametrize(("survivor", "state"), [("g1", "done"), ("g2", "given_up")])
-def test_a_takeover_is_listed_as_an_operation(survivor: str, state: str) -> None:
+def test_a_failover_is_listed_as_an_operation(survivor: str, state: str) -> None:
     operations = Operations()
     operations.on_failover_event("g1", timeline(1, "recovering"))
     complete(operations, a_map(a_group(survivor, epoch=9)))
@@ -46,17 +46,17 @@ def test_a_takeover_is_listed_as_an_operation(survivor: str, state: str) -> None
     assert (record.state, record.duration_ms) == (state, 1000)
 
 
-def test_older_takeovers_do_not_evict_the_current_one() -> None:
+def test_older_failovers_do_not_evict_the_current_one() -> None:
     """A new coordinator may receive replayed events after current ones."""
     operations = Operations()
     operations.on_failover_event("g1", timeline(100, "recovering"))
-    for ended in range(1, TAKEOVERS_PER_GROUP + 2):
+    for ended in range(1, FAILOVERS_PER_GROUP + 2):
         operations.on_failover_event("g1", timeline(ended, "completed"))
-    assert operations.running_takeovers()
+    assert operations.running_failovers()
     assert [s.ended_epoch for s in operations.timelines("g1")] == [100, 6, 5, 4, 3]
 
 
-def test_a_truncation_belongs_to_the_newest_takeover() -> None:
+def test_a_truncation_belongs_to_the_newest_failover() -> None:
     operations = Operations()
     operations.on_failover_event("g1", timeline(7, "completed"))
     operations.on_failover_event("g1", timeline(3, "completed"))
@@ -111,13 +111,13 @@ def test_a_flood_of_forged_timelines_evicts_nothing() -> None:
     move = operations.store(running("move"))
     for number in range(1, RECORDS_MAX + 2):
         operations.on_failover_event(f"g{number}", timeline(1, "completed"))
-    first, *takeovers = operations.find()
-    assert (first, len(takeovers)) == (move, ENDED_MAX)
+    first, *failovers = operations.find()
+    assert (first, len(failovers)) == (move, ENDED_MAX)
     assert operations.timelines("g1")
 
 
 def test_a_forged_merge_in_progress_ends_with_the_next_map() -> None:
     operations = Operations()
     operations.store(running("merge"))
-    view = Context(CoordinatorConfig("c1", Subjects("t"), str), Knobs(), lambda _: None).view
+    view = CoordinatorContext(CoordinatorConfig("c1", Subjects("t"), str), Knobs(), lambda _: None).view
     assert [o.state for o in operations.on_map(a_map(GROUP), view, SECOND_NS)] == ["given_up"]

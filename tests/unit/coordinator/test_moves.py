@@ -9,8 +9,8 @@ import pytest
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.events import OperationRecord, decode_operation
 from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.events import OperationRecord, decode_operation
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, checked_change

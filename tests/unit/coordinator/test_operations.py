@@ -13,7 +13,7 @@ from bus_kv.core.tracing import Tracer
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.events import OperationRecord, decode_operation
+from bus_kv.protocol.messages.events import OperationRecord, decode_operation
 from bus_kv.protocol.public_map import PublicGroup, PublicMap
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, public_node
 from coordinator.admin.operations import KINDS, Operations, trace_operation

@@ -299,7 +299,7 @@ def test_the_primary_continues_alone_when_one_member_is_lost_and_the_other_needs
     assert after_the_wait(group, map_of(group, nodes=3), view) == Roles((MEMBERS[0],), "n1")
 
 
-def test_a_takeover_excludes_a_member_that_needs_a_snapshot() -> None:
+def test_a_failover_excludes_a_member_that_needs_a_snapshot() -> None:
     """The member could never accept the opening entry, so the group would stay unavailable."""
     group = group_of()
     view = all_well(group)

@@ -151,7 +151,7 @@ def test_the_rename_waits_for_the_loss_and_then_for_a_higher_epoch(cluster: Clus
     replies = cluster.send("reveal_keyspaces", keyspaces=[A], replace=True)
     cluster.settle()
     assert cluster.map.groups["g2"].state is GroupState.ACTIVE
-    # A takeover gives writes to the old keyspace a higher epoch, after the reveal has begun.
+    # A failover gives writes to the old keyspace a higher epoch, after the reveal has begun.
     groups = cluster.map.groups | {"g1": a_group(epoch=50)}
     cluster.map, cluster.stalled = replace(cluster.map, groups=groups, last_epoch=50), {"g2"}
     cluster.settle()

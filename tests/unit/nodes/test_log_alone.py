@@ -87,7 +87,7 @@ class Logs:
         return replies
 
 
-def test_counters_agree_after_a_takeover_that_truncates_an_entry() -> None:
+def test_counters_agree_after_a_failover_that_truncates_an_entry() -> None:
     group, nodes = Logs(), ("n1", "n2", "n3")
     group.lead(FIRST, *nodes)
     added = group.add("n1", 5)

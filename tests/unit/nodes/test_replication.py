@@ -362,7 +362,7 @@ def test_a_gap_is_fetched(trio: Trio) -> None:
     assert trio["n1"].applied_seq == trio["n1"].last[1]
 
 
-# ---- R7: takeover ----
+# ---- R7: failover ----
 
 
 def test_a_sealed_backup_serves_reads_at_one_and_reports_their_age(trio: Trio) -> None:
@@ -472,7 +472,7 @@ def test_a_repeat_of_an_uncommitted_write_shares_its_outcome(trio: Trio) -> None
     assert first[0].versions() == again[0].versions() == [(1, 2)]
 
 
-def test_a_request_is_known_after_a_takeover(trio: Trio) -> None:
+def test_a_request_is_known_after_a_failover(trio: Trio) -> None:
     trio.put("n1", b"k", b"1", client="c", numbers=[7])
     trio.settle()
     for name in ("n2", "n3"):

@@ -37,7 +37,7 @@ class Learner:
         self.node.now_ns = SECOND_NS
         self.calls: list[tuple[str, dict[str, Any], Any]] = []
         self.node.calls.ask = self._note_call  # type: ignore[method-assign]
-        self.node.takeover.take_role(GROUP)
+        self.node.failover.take_role(GROUP)
         self.replica = self.node.replicas.use("g1")
         self.replica.log.status = Status.FOLLOWING
         assert self.replica.log.is_learner
@@ -58,7 +58,7 @@ class Learner:
         """Promise a new epoch and learn that it is ACTIVE."""
         self.node.replicas.use("g1").log.promise(epoch, f"t{epoch}")
         later = replace(GROUP, epoch=epoch, nonce=f"t{epoch}", primary=primary.node)
-        self.node.takeover.take_role(later)
+        self.node.failover.take_role(later)
 
 
 def chunk() -> dict[str, Any]:

@@ -14,7 +14,7 @@ from opentelemetry import trace
 from bus_kv.core.operations import summary
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.events import Timeline
+from bus_kv.protocol.messages.events import Timeline
 from bus_kv.runtime.otlp import is_otlp_enabled
 from observability import log as log_module
 from observability.catalogue import PROCESS, SERVER_METRICS, prometheus_label

@@ -16,7 +16,7 @@ TimelineState = Literal["detecting", "normal", "recovering", "completed"]
 TimelineStep = Literal["detecting", "recovering", "sealed", "opened", "completed"]
 
 FORCED = "forced: an operator declared the other disks lost"
-"""The cause of a takeover that may lose acknowledged writes."""
+"""The cause of a failover that may lose acknowledged writes."""
 
 
 class ClusterOperation(Struct, frozen=True):
@@ -56,7 +56,7 @@ class OperationRecord(ClusterOperation, frozen=True):
 
 
 class OperationEvent(OperationRecord, frozen=True):
-    """A record on `event.operation`. A takeover is published as a `Timeline` instead."""
+    """A record on `event.operation`. A failover is published as a `Timeline` instead."""
 
     kind: EventKind
 
@@ -81,7 +81,7 @@ class Suspected(Struct):
 
 
 class Timeline(Struct, kw_only=True, omit_defaults=True):
-    """A takeover so far, as the active coordinator publishes it. The state "normal" withdraws a suspicion."""
+    """A failover so far, as the active coordinator publishes it. The state "normal" withdraws a suspicion."""
 
     old_primary: Text
     suspected: Suspected | None = None
@@ -111,7 +111,7 @@ class Timeline(Struct, kw_only=True, omit_defaults=True):
 
 
 class TruncationEvent(Struct):
-    """A node has cut off the entries of its log that a takeover did not keep."""
+    """A node has cut off the entries of its log that a failover did not keep."""
 
     group: Id
     node: Id

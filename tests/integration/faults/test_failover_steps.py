@@ -1,4 +1,4 @@
-"""Takeovers on real processes: no write is lost or applied twice, and no read is stale."""
+"""Failovers on real processes: no write is lost or applied twice, and no read is stale."""
 
 import asyncio
 import itertools
@@ -153,7 +153,7 @@ async def test_after_all_were_killed_at_once_everything_is_there(cluster: Cluste
 
 
 @pytest.mark.parametrize("remembers", ["in memory", pytest.param("on disk", marks=pytest.mark.slow)])
-async def test_a_repeat_after_a_takeover_gives_the_first_result(nats_url: str, tmp_path: Path, remembers: str) -> None:
+async def test_a_repeat_after_a_failover_gives_the_first_result(nats_url: str, tmp_path: Path, remembers: str) -> None:
     knobs = dict(NO_DETECTION)
     if remembers == "on disk":
         knobs |= {"dedup_runs_max": 1, "flush_interval_ms": 20}
@@ -173,7 +173,7 @@ async def test_a_repeat_after_a_takeover_gives_the_first_result(nats_url: str, t
         assert await cluster.until_ok("batch", ops=ops, request_id="me:5") == batch
         assert await cluster.until_ok("delete", key="a", request_id="me:8") == deleted
         assert await cluster.until_ok("incr", key="n", request_id="me:9") == counted
-        # The node that missed the takeover returns the same result when it is primary again.
+        # The node that missed the failover returns the same result when it is primary again.
         cluster.restart("n1")
         await cluster.until_members(*NODES)
         await cluster.admin("transfer", shard="s1", to="n1")
@@ -399,7 +399,7 @@ async def test_nats_restarts_under_three_members(nats_server: NatsServer, tmp_pa
 
 
 @pytest.mark.slow
-async def test_the_python_client_goes_through_takeovers(cluster: Cluster) -> None:
+async def test_the_python_client_goes_through_failovers(cluster: Cluster) -> None:
     """Every call succeeds, and every receipt stays valid."""
     receipts: dict[str, Any] = {}
 
