@@ -153,8 +153,6 @@ class HistoryPage(TypedDict):
     versions: list[HistoryItem]
     next: VersionList | None
     """The next page has the versions below this one."""
-    cursor: NotRequired[str]
-    """Set if the page had to be shortened to fit into a message."""
 
 
 @final

@@ -616,7 +616,10 @@ def encode_fitting(codec: Codec, result: AnyReply, bytes_max: int) -> bytes | No
             result["items"], result["cursor"] = result["items"][:half], cursor_at(result["items"][half]["key"])
         elif "versions" in result and len(result["versions"]) > 1:
             del result["versions"][len(result["versions"]) // 2 :]
-            result["cursor"] = "{}.{}".format(*result["versions"][-1]["version"])
+            if "next" in result:
+                result["next"] = result["versions"][-1]["version"]
+            else:
+                result["cursor"] = "{}.{}".format(*result["versions"][-1]["version"])
         elif "results" not in result or not _drop_large_values(result["results"], codec):
             return None
     return body

@@ -91,3 +91,12 @@ def test_an_unread_value_is_not_answered() -> None:
     assert reply.values == [b"v", None, None, None]
     assert reply.versions() == [(1, 5), None, None, None]
     assert reply.expires_at == {}
+
+
+@pytest.mark.parametrize(("field", "following"), [("next", [1, 8]), ("cursor", "1.8")])
+def test_a_shortened_history_continues_after_its_last_version(field: str, following: object) -> None:
+    """A group's page has `next`, and a gateway's reply has `cursor`."""
+    versions = [{"version": [1, seq], "value": bytes(400)} for seq in (9, 8, 7, 6)]
+    page: Any = {"key": b"k", "versions": versions, field: None}
+    assert encode_fitting(Codec.CBOR, page, 1000)
+    assert ([item["version"] for item in page["versions"]], page[field]) == ([[1, 9], [1, 8]], following)
