@@ -205,17 +205,19 @@ class Control:
         attempt, after = (request.epoch, request.nonce), request.after
         is_same_disk = request.incarnation == self._node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
-            return reply(Refused("this replica is not in that epoch"))
+            reply(Refused("this replica is not in that epoch"))
+            return
         replica.note_fetch()
         query = LogRead(replica.id, after, self._node.sizes.entry)
-        return self._node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
+        self._node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
 
     def _on_rolled_back(self, request: RolledBack, reply: Reply[Noted]) -> None:
         """Log the entries that a replica of the same epoch has discarded."""
         replica = self._node.replicas.use_primary(request.group)
         if replica is None or replica.log.promised != (request.epoch, request.nonce):
-            return reply(Refused(NOT_PRIMARY))
-        return replica.log.log_rollback(request.entries, reply)
+            reply(Refused(NOT_PRIMARY))
+            return
+        replica.log.log_rollback(request.entries, reply)
 
     # ---- queries about shards ----
 
@@ -223,23 +225,26 @@ class Control:
         """Count the keys of shards that are about to be deleted."""
         replica = self._node.replicas.use_primary(request.group)
         if replica is None:
-            return reply(Refused(NOT_PRIMARY))
+            reply(Refused(NOT_PRIMARY))
+            return
 
         def count(index: Index) -> None:
             reply(KeyCount(sum([index.sizes(*pair)[0] for pair in request.ranges.pairs])))
 
-        return self._with_index(replica, request.ranges, count)
+        self._with_index(replica, request.ranges, count)
 
     def _on_middle(self, request: FindMiddle, reply: Reply[Middle]) -> None:
         """Find the token that halves a shard's keys or its load."""
         start, end = request.start, request.end
         replica = self._node.replicas.use_primary(request.group)
         if replica is None or not replica.store.ranges.served.covers(start, end):
-            return reply(Refused("this replica does not serve the range"))
+            reply(Refused("this replica does not serve the range"))
+            return
         if request.by_load:
-            return reply(Middle(replica.store.key_sample.middle(start, end)))
+            reply(Middle(replica.store.key_sample.middle(start, end)))
+            return
         ranges = Ranges.of([(start, end)])
-        return self._with_index(replica, ranges, lambda index: reply(Middle(index.middle(start, end))))
+        self._with_index(replica, ranges, lambda index: reply(Middle(index.middle(start, end))))
 
     def _with_index(self, replica: Replica, ranges: Ranges, use: Callable[[Index], None]) -> None:
         """Call `use` when the index has these ranges. If that takes long, the coordinator asks again."""

@@ -382,7 +382,7 @@ class NodeMachine(Context):
         if self.gateway.is_full and message.name in VERBS and VERBS[message.name].kind in ("operation", "routed"):
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
             self._effects += [refusal] if refusal else []
-            return None
+            return
         self.requests.operations += VERB_OPERATIONS
         verb = message.name
         reply_to = ReplyTo(message.reply, codec_of(message.body), verb, self.now_ns)
@@ -400,40 +400,52 @@ class NodeMachine(Context):
             if scope is not None:
                 scope.check_request(verb, request, self.map)
         except BusKVError as error:
-            return reply(error)
+            reply(error)
+            return
         if isinstance(request, InfoRequest):
-            return self._describe_cluster(request, scope, reply)
+            self._describe_cluster(request, scope, reply)
+            return
         if isinstance(request, SliceRequest):
-            return self._slices.fetch(request, reply_to.codec, reply)
+            self._slices.fetch(request, reply_to.codec, reply)
+            return
         if isinstance(request, ChangesRequest):
-            return self._watches.start(request, reply_to)
+            self._watches.start(request, reply_to)
+            return
         if isinstance(request, SqlRequest):
-            return self.sql.start(request, reply_to.codec, reply, trace)
+            self.sql.start(request, reply_to.codec, reply, trace)
+            return
         if isinstance(request, DataRequest) and request.piece is not None:
             whole = self._uploads.take(request, reply, scope.keyspace if scope else "")
             if whole is None:
-                return None
+                return
             request = whole
-        return self.gateway.start(request, self.now_ns, reply, trace)
+        self.gateway.start(request, self.now_ns, reply, trace)
 
     def _describe_cluster(self, request: InfoRequest, scope: SubjectScope | None, reply: Reply) -> None:
         def on_map(map: PublicMap | BusKVError) -> None:
             reply(map if isinstance(map, BusKVError) else unshaped(scope.filter_map(map) if scope else map))
 
         if request.verb == "health":
-            return self.check_health(self.now_ns, lambda h: reply(h if isinstance(h, BusKVError) else unshaped(h)))
+            self.check_health(self.now_ns, lambda h: reply(h if isinstance(h, BusKVError) else unshaped(h)))
+            return
         if request.verb == "samples":
-            return reply(views.samples(self, request.since_s))
+            reply(views.samples(self, request.since_s))
+            return
         if request.verb == "stats":
             stats = views.stats(self, self.suspicions.shown())
-            return reply(unshaped(scope.filter_stats(stats, self.map) if scope else stats))
-        return on_map(self.map.public()) if request.cached else self._map_reader.read(on_map)
+            reply(unshaped(scope.filter_stats(stats, self.map) if scope else stats))
+            return
+        if request.cached:
+            on_map(self.map.public())
+        else:
+            self._map_reader.read(on_map)
 
     def check_health(self, now_ns: int, reply: Callable[[Health | BusKVError], None]) -> None:
         """Reply to `health` when both the map's store and the other nodes have been checked."""
         self.now_ns = now_ns
         if self._presence.is_full:
-            return reply(Overloaded("too many health requests in progress; send it again"))
+            reply(Overloaded("too many health requests in progress; send it again"))
+            return
         trouble: str | None = None
         beats: Beats | None = None
 
@@ -444,7 +456,7 @@ class NodeMachine(Context):
                 reply(views.health(self, self.gateway.peers.silent_groups, trouble, beats))
 
         self._map_reader.check(take)
-        return self._presence.call_roll(take)
+        self._presence.call_roll(take)
 
     # ---- the shard map ----
 
@@ -479,14 +491,14 @@ class NodeMachine(Context):
         try:
             change = decode_delta(message.body)
         except MalformedRequest as error:
-            return self.drop("map", error)
+            self.drop("map", error)
+            return
         is_foreign = are_different_clusters(self.map.cluster, change.cluster)
         map = None if is_foreign else apply_delta(self.map, change)
         if map is None or not can_use(FORMATS, map.format):
             self.fetch_map()  # any client can publish a change, so only the store can halt the node
         else:
             self._adopt(map)
-        return None
 
     def _adopt(self, map: ShardMap) -> None:
         if map.map_version <= self.map.map_version or self.map.cluster not in ("", map.cluster):
@@ -523,9 +535,10 @@ class NodeMachine(Context):
         try:
             beat = decode_heartbeat(message.body)
         except MalformedRequest as error:
-            return self.drop("heartbeat", error)
+            self.drop("heartbeat", error)
+            return
         if self.ignores(beat):
-            return None
+            return
         self.loads.on_heartbeat(beat, self.map, self.now_ns)
         if beat.node != self.config.id:
             before = self.peers.pop(beat.node, None)

@@ -301,17 +301,22 @@ class Replica:
         log, store, level = self.log, self.store, query.consistency or "quorum"
         if isinstance(query, ReceiptRequest):
             if log.waiting_count > self._knobs.calls_max:
-                return request.respond(Overloaded(f"group {self.id} has too many requests"))
+                request.respond(Overloaded(f"group {self.id} has too many requests"))
+                return
             store.operations += 1
             on_confirmed = partial(self._reply_to_receipt, request, query.version)
-            return log.reply_when_confirmed(level, request.deadline_ns, on_confirmed, None, log.applied_seq)
+            log.reply_when_confirmed(level, request.deadline_ns, on_confirmed, None, log.applied_seq)
+            return
         if isinstance(query, ImportRequest):
-            return self._import(request, query)
+            self._import(request, query)
+            return
         on_page = partial(self._on_page, request, level, store.ranges.losses)
         if isinstance(query, HistoryRequest):
             if not store.ranges.served.has(query.key):
-                return request.respond(outside(self.id))
-            return self._scans.history(query, on_page)
+                request.respond(outside(self.id))
+                return
+            self._scans.history(query, on_page)
+            return
         assert query.end is not None, "a range of tokens has an end"
         wanted = Ranges.of([(query.start, query.end)])
         if query.erase is not None:  # delete_prefix covers whatever the group has of the range
@@ -319,14 +324,18 @@ class Replica:
         if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
             if wanted & store.ranges.imported and not store.flusher.is_awaited:
                 store.flusher.barrier(lambda: None)  # a restore has sent its last chunk
-            return request.respond(outside(self.id))
+            request.respond(outside(self.id))
+            return
         if query.export:
-            return self._scans.export(query, on_page)
+            self._scans.export(query, on_page)
+            return
         if level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
-            return request.respond(held_by_another())
+            request.respond(held_by_another())
+            return
         if query.erase is not None:
-            return self._find_keys(request, query, wanted.pairs)
-        return self._scans.scan(query, on_page, request.deadline_ns)
+            self._find_keys(request, query, wanted.pairs)
+            return
+        self._scans.scan(query, on_page, request.deadline_ns)
 
     def _on_page(self, request: Request, level: str, losses: int, page: GroupReply | BusKVError) -> None:
         """Send a page once the lease or a round confirms the epoch (R5). `losses` is the count before the read."""
@@ -334,31 +343,36 @@ class Replica:
         if refusal is None and losses != self.store.ranges.losses:
             refusal = self.store.unavailable("a shard was moved or deleted")
         if refusal is not None or isinstance(page, BusKVError):
-            return request.respond(refusal or page)
+            request.respond(refusal or page)
+            return
         expires_at = [item["expires_at"] for item in page["items"] if "expires_at" in item] if "items" in page else []
         if level != "one" and self._awaits_expiry(request, expires_at):
-            return None
+            return
         request.read_at = (*log.tail.base, self.store.ranges.committed_version)
         if level == "quorum" and not request.needs_round and self._lease.covers_read(log.now_ns):
-            return request.respond(page)
+            request.respond(page)
+            return
         # The long deadline of a page is for the disk. The members get the usual time.
         timeout_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
         deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
-        return log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
+        log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
 
     def _import(self, request: Request, query: ImportRequest) -> None:
         if refusal := self._overload():
-            return request.respond(refusal)
+            request.respond(refusal)
+            return
         try:
             count = self.store.append_import(query.prefix, query.rows)
         except BusKVError as error:
-            return request.respond(error)
-        return self.log.reply_when_durable("quorum", request.deadline_ns, request.respond, ImportReply(imported=count))
+            request.respond(error)
+            return
+        self.log.reply_when_durable("quorum", request.deadline_ns, request.respond, ImportReply(imported=count))
 
     def _reply_to_receipt(self, request: Request, version: tuple[int, int], failure: BusKVError | None) -> None:
         """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""
         if failure is not None:
-            return request.respond(failure)
+            request.respond(failure)
+            return
         log, (epoch, seq) = self.log, version
         inherited = next((past for past in self.store.inherited if past.epoch == epoch), None)
         if any(opened == epoch for opened, _ in log.lineage):
@@ -373,12 +387,13 @@ class Replica:
 
     def _find_keys(self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]) -> None:
         if request.is_answered:  # it has timed out
-            return None
+            return
         on_page = partial(self._delete_keys, request, query, ranges)
         if not ranges:
-            return on_page({"items": [], "next": None})
+            on_page({"items": [], "next": None})
+            return
         start, end = ranges[0]
-        return self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
+        self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
 
     def _delete_keys(
         self,
@@ -389,12 +404,14 @@ class Replica:
     ) -> None:
         """Delete the keys of `page`. It is from the first of `ranges`. If it has none, continue after it."""
         if isinstance(page, BusKVError):
-            return request.respond(page)
+            request.respond(page)
+            return
         assert "items" in page, "a delete_prefix does not count"
         rest = ranges[1:] if page["next"] is None else [(page["next"], ranges[0][1]), *ranges[1:]]
         if rest and not page["items"]:
             # One page per turn: there may be thousands of empty ones.
-            return self._next_turn.append(partial(self._find_keys, request, query, rest))
+            self._next_turn.append(partial(self._find_keys, request, query, rest))
+            return
         batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
         may_be_gained = len(batch) > 1 and bool(self.store.inherited)
@@ -418,7 +435,8 @@ class Replica:
 
         def on_committed(failure: BusKVError | None) -> None:
             if failure is not None:
-                return on_done(failure)
+                on_done(failure)
+                return
             if self.log.progress is not None:
                 self.log.progress.request_keepalive()  # backups flush when they learn of the commit
             self._to_defer.append(on_applied)
@@ -426,7 +444,8 @@ class Replica:
         def on_applied() -> None:
             ranges = self.store.ranges
             if ranges.stale & (ranges.committed | ranges.handed.ranges):
-                return self.store.flusher.barrier(partial(on_done, None))
+                self.store.flusher.barrier(partial(on_done, None))
+                return
             on_done(None)
 
         deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS

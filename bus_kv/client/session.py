@@ -104,7 +104,8 @@ class Session(Router):
     ) -> None:
         """Queue a get. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
-            return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
+            self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
+            return
         self.outstanding += 1
         lane = self._lane_for_key(READS, key, keyspace, consistency)
         self.dirty[lane] = None
@@ -131,7 +132,8 @@ class Session(Router):
     ) -> None:
         """Queue a put, delete, incr or touch. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
-            return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
+            self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
+            return
         self.outstanding += 1
         lane = self._lane_for_key(WRITES, key, keyspace, consistency)
         self.dirty[lane] = None
@@ -182,7 +184,8 @@ class Session(Router):
 
     def step(self, event: Event, now_ns: int) -> None:
         if isinstance(event, Received):
-            return self._on_map_change(event.body, now_ns)
+            self._on_map_change(event.body, now_ns)
+            return
         assert isinstance(event, Responded), "a client receives only replies and map changes"
         if event.correlation == self._map_request:
             self._on_map_reply(event.body, now_ns)
@@ -260,7 +263,8 @@ class Session(Router):
             self.outstanding += len(keys)
             self.dirty[lane] = None
             deadline_ns = now_ns + self.timeout_ns
-            return lane.waiting.extend(kind, keys, values, handles, keyspace, deadline_ns, trace)
+            lane.waiting.extend(kind, keys, values, handles, keyspace, deadline_ns, trace)
+            return
         for key, value, handle in zip(keys, values, handles, strict=True):
             if kind == b.GET:
                 self.get(key, handle, now_ns, keyspace, level, trace)
@@ -411,19 +415,23 @@ class Session(Router):
     def _begin_call(self, call: PendingCall, now_ns: int) -> None:
         call.prepare(self._knobs)
         if self.outstanding >= self._outstanding_max:
-            return self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
+            self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
+            return
         self.outstanding += 1
         self._send_call(call, now_ns)
 
     def _send_call(self, call: PendingCall, now_ns: int) -> None:
         if call.is_cancelled:
-            return self._retry_call(call, _cancelled(), now_ns)
+            self._retry_call(call, _cancelled(), now_ns)
+            return
         if len(call.body) > self.sizes.message:
-            return self._retry_call(call, too_large(self.sizes), now_ns)
+            self._retry_call(call, too_large(self.sizes), now_ns)
+            return
         if self._unfinished.keys and call.is_write and not call.is_resolving:
             keys = [key for keys in self._writes_of(call).values() for key in keys]
             if self._unfinished.schedule_blockers(keys):
-                return self._retry_call(call, _blocked(), now_ns)
+                self._retry_call(call, _blocked(), now_ns)
+                return
         subject = self._subjects.admin(call.verb)
         if not call.to_coordinator:
             nodes = self.map.nodes.values() if self.map is not None else ()

@@ -447,18 +447,19 @@ def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
     if not batch.values:
         if puts:
             raise MalformedRequest("a put has no value")
-        return None
+        return
     if type(batch.values) is not list or len(batch.values) != count:
         raise MalformedRequest("values do not match keys")
     if puts == count:
         if {*map(type, batch.values)} != {bytes}:
             raise MalformedRequest("a put's value must be a byte string")
-        return check_values(batch.values, value_bytes_max)  # type: ignore[arg-type]
+        check_values(batch.values, value_bytes_max)  # type: ignore[arg-type]
+        return
     for kind, value in zip(kinds, batch.values, strict=True):
         has_value = kind == PUT or (kind > DELETE_PREFIX and value is not None)
         if type(value) is not (bytes if has_value else type(None)):
             raise MalformedRequest("only puts have values")
-    return check_values([v for v in batch.values if v is not None], value_bytes_max)
+    check_values([v for v in batch.values if v is not None], value_bytes_max)
 
 
 def _check_identity(batch: Batch, count: int) -> None:

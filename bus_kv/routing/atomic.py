@@ -137,11 +137,13 @@ def _on_results(on_done: OnDone, offset: int, reads: int | None, results: list[O
     """
     failure = failure_of(results, offset)
     if reads is None and not isinstance(failure, WrongShard):
-        return on_done({"results": results[offset:]})
+        on_done({"results": results[offset:]})
+        return
     if failure is not None:
         is_refused = isinstance(failure, PreconditionFailed)
-        return on_done(Conflict(failure.message) if is_refused else failure)
-    return on_done(committed(results[offset:], reads or 0))
+        on_done(Conflict(failure.message) if is_refused else failure)
+        return
+    on_done(committed(results[offset:], reads or 0))
 
 
 def committed(results: list[OperationOutcome], reads: int) -> BatchResults:

@@ -188,7 +188,8 @@ class Router:
         keys = pending.batch.keys[:1] if pending.batch.atomic else pending.batch.keys
         if not (pending.to_any_replica and (members := self._choose_members(group, keys, now_ns))):
             pending.to_any_replica = False
-            return self._begin_attempt(pending, group, group.primary, now_ns)
+            self._begin_attempt(pending, group, group.primary, now_ns)
+            return
         for node, positions in members.items():
             piece = pending if len(positions) == len(keys) else pending.select(positions)
             piece.to_any_replica, piece.lane = True, pending.lane
@@ -308,25 +309,29 @@ class Router:
         if reply is None:
             if not pending.to_any_replica and pending.node:
                 self._suspect(pending.group, "no responders", now_ns)
-            return self._on_no_reply(pending, f"no node serves group {pending.group}", now_ns)
+            self._on_no_reply(pending, f"no node serves group {pending.group}", now_ns)
+            return
         if lane is not None:
             lane.latency_ns += (now_ns - pending.sent_ns - lane.latency_ns) // 8
         if pending.node != ANY:
             peer.replied_ns, peer.avoid_until_ns = now_ns, 0
             self.on_sign_of_life(pending.node, now_ns)
-        return self._on_result(pending, reply, now_ns)
+        self._on_result(pending, reply, now_ns)
 
     def _on_result(self, pending: PendingBatch, reply: Result, now_ns: int) -> None:
         """Report the outcomes of a batch without an attempt in flight, and retry what has none."""
         if isinstance(reply, BusKVError):
-            return self._on_failure(pending, reply, now_ns)
+            self._on_failure(pending, reply, now_ns)
+            return
         if not pending.to_any_replica:
             self.peers.silent_groups.pop(pending.group, None)
         if isinstance(reply, dict):
-            return self._finish(pending, [reply])
+            self._finish(pending, [reply])
+            return
         columns, results = reply
         if columns.failures or (b.UNANSWERED in columns.outcomes and pending.resends_unanswered):
-            return self._on_partial_reply(pending, columns, results, now_ns)
+            self._on_partial_reply(pending, columns, results, now_ns)
+            return
         self._finish(pending, results)
 
     def _end_attempt(self, pending: PendingBatch, now_ns: int) -> None:
@@ -411,19 +416,21 @@ class Router:
     def _on_no_reply(self, pending: PendingBatch, reason: str, now_ns: int) -> None:
         if pending.to_any_replica and pending.node != ANY:  # choose another replica
             self.peers[pending.node].avoid(now_ns)
-            return self._dispatch(pending, now_ns)
+            self._dispatch(pending, now_ns)
+            return
         self._on_failure(pending, self._unavailable(pending.group, reason), now_ns)
 
     def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
         if pending.to_any_replica and failure.refreshes_map:  # a refused get at ONE goes to the primary (C7)
             pending.to_any_replica = False
-            return self._dispatch(pending, now_ns)
+            self._dispatch(pending, now_ns)
+            return
         if isinstance(failure, ValueTooLarge | MalformedRequest) and (halves := pending.halves()):
             # One operation may be the cause, or the node's max_payload is smaller. The others must not fail.
             for half in halves:
                 self._dispatch(half, now_ns)
-            return None
-        return self._retry_later(pending, failure, now_ns)
+            return
+        self._retry_later(pending, failure, now_ns)
 
     def _retry_later(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
         """Schedule a retry if the failure allows one. Fail the operations whose deadline comes before it."""
@@ -438,7 +445,8 @@ class Router:
             or (self._is_gateway and isinstance(failure, Overloaded))
             or (pending.only_group and isinstance(failure, WrongShard))
         ):
-            return self._finish(pending, failure)
+            self._finish(pending, failure)
+            return
         if expired:
             self._finish(pending.select(range(expired)), failure)
             pending = pending.select(range(expired, len(pending.handles)))
@@ -465,7 +473,8 @@ class Router:
         if (pending := self._before_send(batch, now_ns)) is None:
             return
         if self.map is None:
-            return self._retry_later(pending, self._unavailable(""), now_ns)
+            self._retry_later(pending, self._unavailable(""), now_ns)
+            return
         for id, piece in pending.split_by_group(self.map):
             piece.to_any_replica = pending.to_any_replica
             group = self._group(id or "")
@@ -517,7 +526,8 @@ class Router:
         peer = self.peers[pending.node]
         suspect_ns = peer.replied_ns + self._suspect_after_ns
         if now_ns < suspect_ns:
-            return self.timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
+            self.timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
+            return
         pending.is_suspected = True
         # A healthy primary can be slow with a query, or at ALL, where it waits for every member.
         if pending.query is None and pending.batch.consistency != "all":

@@ -266,12 +266,13 @@ class NatsBus:
                 await self.open()
                 self._reopening = None
                 if self._client.is_closed:
-                    return await self._on_closed()
-                return await self._on_reconnected()
+                    await self._on_closed()
+                    return
+                await self._on_reconnected()
+                return
             except (BusError, NatsError, OSError) as error:
                 log.warning("NATS: %s", error)
             await asyncio.sleep(1.0)
-        return None
 
     @property
     def max_payload_bytes(self) -> int:

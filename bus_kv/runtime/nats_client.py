@@ -120,16 +120,19 @@ class NatsClient(Client):
 
     def _on_read(self, writer: Any, take: Callable[[bytes], bytes], feed: Callable[[bytes], None], data: bytes) -> None:
         if writer is not self._writer:
-            return None
+            return
         if uptime_ns() > self.paused_after_ns:
-            return self._renew("this process was paused")
+            self._renew("this process was paused")
+            return
         if len(data) > LARGE_READ_BYTES:
             _skip_a_pass(writer.transport)
         try:
             rest = take(data)
         except ValueError as error:
-            return self._renew(f"the server breaks the protocol ({error})")
-        return feed(rest) if rest else None
+            self._renew(f"the server breaks the protocol ({error})")
+            return
+        if rest:
+            feed(rest)
 
     def write(self, frames: bytes) -> bool:
         """Write whole frames now, or drop them if there is no connection. Return whether the server lags behind."""

@@ -352,7 +352,8 @@ async def _watch_growth(demo: Demo, node: str) -> None:
         held = [s for s in map.shards if node in s.members]
         if held and not any(operations_in(map, {})):
             led = [s.id for s in held if s.primary == node]
-            return say(f"  {node} holds its share" + (f" and leads {', '.join(led)}" if led else ""))
+            say(f"  {node} holds its share" + (f" and leads {', '.join(led)}" if led else ""))
+            return
         await asyncio.sleep(POLL_S)
 
 

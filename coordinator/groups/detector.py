@@ -170,9 +170,9 @@ class Detector:
         if suspicion is None:
             return
         if suspicion.probes >= self._knobs.probes_max:
-            return self._confirm(suspicion, now_ns)
+            self._confirm(suspicion, now_ns)
+            return
         suspicion.due_ns = min(suspicion.due_ns, now_ns + PROBE_TIMEOUT_NS // 3)
-        return None
 
     def next_deadline_ns(self) -> int:
         candidates = [suspicion.due_ns for suspicion in self.suspicions.values()]
@@ -294,13 +294,15 @@ class Monitor:
 
     def _on_probe_reply(self, node: str, body: bytes | None) -> None:
         if body is None:
-            return self._on_no_responders(node)
+            self._on_no_responders(node)
+            return
         beat = decode_heartbeat(body)
         if beat.node != node or not self._is_known_process(beat) or beat.trouble or beat.leaving:
-            return self.poll(node)  # the reply to a probe does not list the replicas
+            self.poll(node)  # the reply to a probe does not list the replicas
+            return
         known = self._view.beats[node]
         known.map_version = max(known.map_version, beat.map_version)
-        return self._detector.on_heartbeat(beat, self._context.now_ns, asked=True)
+        self._detector.on_heartbeat(beat, self._context.now_ns, asked=True)
 
     def _on_no_responders(self, node: str) -> None:
         context = self._context

@@ -97,7 +97,9 @@ class Gateway(Router):
         room = ceil(self._operations_max) - self.outstanding if self._bytes <= self._knobs.parked_bytes_max else 0
         if room < count:  # refuse before the cost of decoding
             node.add_effect(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
-            return self.accept(calls.cut(0, room), now_ns) if room > 0 else None
+            if room > 0:
+                self.accept(calls.cut(0, room), now_ns)
+            return
         try:
             scope = SubjectScope.parse(calls.scope) if calls.scope else None
             keyspace = scope.keyspace if scope else "default"
@@ -108,7 +110,8 @@ class Gateway(Router):
             if not keyspaces <= node.map.keyspaces.keys():
                 raise no_keyspace("")
         except BusKVError:
-            return self._divide(calls, now_ns)
+            self._divide(calls, now_ns)
+            return
         columns.handles = calls.replies if is_text and not calls.headers else self._handles(calls, columns, now_ns)
         columns.deadlines_ns = [now_ns + self.timeout_ns] * count
         self.outstanding += count
@@ -124,16 +127,16 @@ class Gateway(Router):
                 pending = lane.take(len(part))
                 for i in range(len(part)):
                     self._dispatch(pending.select([i]), now_ns)
-        return None
 
     def _divide(self, calls: Calls, now_ns: int) -> None:
         """Halve a column until the invalid requests are alone, so that they fail no other."""
         count = len(calls.bodies)
         if count > 1:
             self.accept(calls.cut(0, count // 2), now_ns)
-            return self.accept(calls.cut(count // 2, count), now_ns)
+            self.accept(calls.cut(count // 2, count), now_ns)
+            return
         reply = calls.replies[0].decode(errors="replace")
-        return self.start_alone(Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope))
+        self.start_alone(Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope))
 
     def _handles(self, calls: Calls, columns: Columns, now_ns: int) -> list[Any]:
         """Return the reply subjects, with a ReplyTo in place of each that needs CBOR or ends a span."""
@@ -191,11 +194,13 @@ class Gateway(Router):
     def start(self, request: DataRequest | ShardRequest, now_ns: int, respond: Respond, trace: str = "") -> None:
         """Route a request. `respond` is called exactly once."""
         if self.is_full:
-            return respond(Overloaded("this node has too many requests in progress; send it again"))
+            respond(Overloaded("this node has too many requests in progress; send it again"))
+            return
         keyspace = self._node.map.keyspaces.get(request.keyspace)
         if keyspace is None:
             not_ready = ShardUnavailable("no shards exist yet; send it again in a moment")
-            return respond(no_keyspace(request.keyspace) if self._node.map.keyspaces else not_ready)
+            respond(no_keyspace(request.keyspace) if self._node.map.keyspaces else not_ready)
+            return
         request.consistency = request.consistency or keyspace.consistency
         if not isinstance(request, DataRequest):
             identity = None
@@ -204,7 +209,8 @@ class Gateway(Router):
                 identity = keyspace.identity if self._node.map.format >= STAGING_FORMAT else None
                 if request.erase == ("", 0):  # a delete_prefix without a request_id
                     request.erase = self._node.request_ids.next()
-            return self._start_page(Page(request, trace, identity), respond, now_ns)
+            self._start_page(Page(request, trace, identity), respond, now_ns)
+            return
         batch = request.batch
         if request.verb == "cancel":
             respond = partial(_respond_to_cancel, respond)
@@ -212,8 +218,9 @@ class Gateway(Router):
         self._bytes += call.size
         batch.traces = [(0, len(batch), trace)] if trace else []
         if batch.atomic:
-            return self._start_atomic(request, call, now_ns)
-        return self._start_batch(request, call, now_ns)
+            self._start_atomic(request, call, now_ns)
+            return
+        self._start_batch(request, call, now_ns)
 
     def _start_atomic(self, request: DataRequest, call: Caller, now_ns: int) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
@@ -222,8 +229,9 @@ class Gateway(Router):
         def on_result(result: BatchResults | BusKVError) -> None:
             has_time = self._node.now_ns - now_ns < self.timeout_ns // 2
             if isinstance(result, WrongShard) and has_time:  # a move has separated its keys
-                return self.start_transaction(request, id, finish)
-            return finish(result)
+                self.start_transaction(request, id, finish)
+                return
+            finish(result)
 
         if not submit_atomic(self, request, id, on_result, now_ns):
             self.start_transaction(request, id, finish)
@@ -330,7 +338,8 @@ class Gateway(Router):
         cold = failure.detail.get("cold") if pending.is_impatient else None
         pending.is_impatient = False
         if type(cold) is not list:
-            return super()._on_failure(pending, failure, now_ns)
+            super()._on_failure(pending, failure, now_ns)
+            return
         # These operations wait for the disk in a batch of their own, outside the lane.
         is_cold = {i for i in cold if type(i) is int}.__contains__
         for choose in (filterfalse, filter):
@@ -338,7 +347,6 @@ class Gateway(Router):
                 piece = pending.select(positions)
                 piece.to_any_replica = pending.to_any_replica
                 self._dispatch(piece, now_ns)
-        return None
 
     def _submit_locally(self, pending: PendingBatch) -> bool:
         if pending.node != self._name:

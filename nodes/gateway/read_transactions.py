@@ -60,10 +60,11 @@ class ReadOnlyTransactions:
     def _read(self, reading: _Reading) -> None:
         reading.tries += 1
         if reading.tries > TRIES_MAX:
-            return reading.fall_back()
+            reading.fall_back()
+            return
         gets = [reading.keys[i] for i, kind in enumerate(reading.batch.kinds) if kind == b.GET]
         wanted = [(b.GET_VERSION, reading.keys), (b.GET, gets)]
-        return self._send_reads(wanted, reading.trace, partial(self._read_versions_again, reading))
+        self._send_reads(wanted, reading.trace, partial(self._read_versions_again, reading))
 
     def _read_versions_again(self, reading: _Reading, results: list[OperationOutcome]) -> None:
         versions, gets = results[: len(reading.keys)], results[len(reading.keys) :]
@@ -81,22 +82,26 @@ class ReadOnlyTransactions:
         failures = [result for result in before + versions if "code" in result]
         failures += [result for result in gets if "code" in result and result["retry"]]
         if failures:
-            return reading.respond(from_body(failures[0]))
+            reading.respond(from_body(failures[0]))
+            return
         if before != versions:
-            return self._read(reading)
+            self._read(reading)
+            return
         results, read = list[OperationOutcome](), iter(gets)
         for i, (kind, known) in enumerate(zip(reading.batch.kinds, versions, strict=True)):
             version = known["version"] if "code" not in known and known["found"] else None
             if kind == b.GET:
                 results.append(got := next(read))
                 if "code" not in got and got.get("version") != version:
-                    return self._read(reading)
+                    self._read(reading)
+                    return
             else:
                 wanted = reading.batch.conditions[i]
                 if (version and tuple(version)) != wanted:
-                    return reading.respond(Conflict("a key has changed; read it again"))
+                    reading.respond(Conflict("a key has changed; read it again"))
+                    return
                 results.append({})
-        return reading.respond({"results": results})
+        reading.respond({"results": results})
 
     def _send_reads(
         self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str, on_results: OnResults

@@ -255,11 +255,15 @@ class Transactions(TimedComponent):
         elif attempt.refusal is None:
             self._record_refusal(attempt, refusal, results[0], pieces[0])
         if pieces[1:] and attempt.refusal is None:
-            return self._hold(attempt, group, pieces[1:])
+            self._hold(attempt, group, pieces[1:])
+            return
         attempt.votes += 1
         if attempt.votes < len(attempt.held):
-            return None
-        return self._commit(attempt) if attempt.refusal is None else self._abort(attempt)
+            return
+        if attempt.refusal is None:
+            self._commit(attempt)
+        else:
+            self._abort(attempt)
 
     def _record_refusal(
         self, attempt: _Commit, refusal: BusKVError, head: OperationOutcome, indexes: list[int]
@@ -328,8 +332,9 @@ class Transactions(TimedComponent):
         def on_results(results: list[OperationOutcome]) -> None:
             failure = failure_of(results, 1)
             if "code" not in results[0]:
-                return on_decision((results[0].get("value") or b"").decode(), None)
-            return on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
+                on_decision((results[0].get("value") or b"").decode(), None)
+                return
+            on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
 
         assert step.kind == ABORTED, "T5: a query never commits"
         group, home = self._current_home(step)
@@ -341,9 +346,11 @@ class Transactions(TimedComponent):
 
     def _on_abort_reply(self, attempt: _Commit, winner: str | None, failure: BusKVError | None) -> None:
         if isinstance(failure, WrongShard | NoShard):
-            return self._restart(attempt)
+            self._restart(attempt)
+            return
         if failure is not None:
-            return self._reply(attempt, failure)  # recovery settles the holds
+            self._reply(attempt, failure)  # recovery settles the holds
+            return
         refusal = attempt.refusal
         assert refusal is not None
         if winner is not None and not isinstance(refusal, RequestError):
@@ -354,7 +361,7 @@ class Transactions(TimedComponent):
             self._reply(attempt, Conflict(refusal.message))  # no longer retriable
         else:
             self._reply(attempt, Conflict(f"a group could not take part: {refusal.message}"))
-        return self._settle(attempt, commit=winner == attempt.step.attempt)
+        self._settle(attempt, commit=winner == attempt.step.attempt)
 
     def _restart(self, attempt: _Commit) -> None:
         """Plan again because a key has moved. The holds are dropped now, since a hand-over waits for them (T7)."""

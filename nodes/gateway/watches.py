@@ -147,9 +147,10 @@ class Watches:
                 self._polls[request] = poll
                 self.due[poll] = None
         except BusKVError as error:
-            return self._requests.send(reply_to, error)
+            self._requests.send(reply_to, error)
+            return
         self._clients += 1
-        return poll.clients.append(reply_to)
+        poll.clients.append(reply_to)
 
     # ---- a sweep ----
 
@@ -165,7 +166,11 @@ class Watches:
                 poll.cursor = poll.given = _cursor_of(request, node.map)
             poll.cursor, legs = _plan(request, poll.cursor, node.map)
         except BusKVError as error:
-            return self._fail(poll, error.message) if error.retriable else self._reply(poll, error)
+            if error.retriable:
+                self._fail(poll, error.message)
+            else:
+                self._reply(poll, error)
+            return
         self._delay_tick(SEGMENT_NS * len(poll.cursor.segments))
         begun = [leg for leg in legs if leg.segments[0].point is not None]
         unread = [leg for leg in legs if leg.segments[0].point is None]
@@ -178,7 +183,7 @@ class Watches:
             if unread and len({*points_of(poll.cursor.segments)}) < len(begun) + pages_max:
                 poll.legs = []
             poll.legs += unread[:1]
-        return self._read_next(poll)
+        self._read_next(poll)
 
     def _read_next(self, poll: _Poll) -> None:
         """Read legs until one has to be waited for. A loop, because local replicas answer at once."""
@@ -197,7 +202,8 @@ class Watches:
         is_taken = bool(leg.taker) and failures // 2 % 2 == 1
         group = node.map.groups.get(leg.taker if is_taken else leg.group)
         if group is None:
-            return self._fail(poll, f"group {leg.group} is gone")
+            self._fail(poll, f"group {leg.group} is gone")
+            return
         values = request.values or request.cursor is not None
         segments = leg.segments[:1] if values and leg.segments[0].point is None else leg.segments
         poll.read = read = Read(
@@ -208,10 +214,11 @@ class Watches:
         on_answer = bind(self._on_answer, poll, read, member)
         if member == node.config.id:
             self.timers.start(poll.id, poll.give_up_ns, poll)
-            return self.feeds.read(read, lambda result: on_answer(as_message(result)))
+            self.feeds.read(read, lambda result: on_answer(as_message(result)))
+            return
         timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
         self.timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
-        return node.calls.ask(member, ReadChanges(read), on_answer)
+        node.calls.ask(member, ReadChanges(read), on_answer)
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
         """Choose the member to read from: this node, or else a backup, so that the primary has time for writers."""
@@ -230,22 +237,26 @@ class Watches:
     def _on_answer(self, poll: _Poll, read: Read, member: str, answer: KeyChanges | Refused) -> None:
         """Take a member's answer. A late one is as good as any, so a slow disk does not stop the watch."""
         if poll.read != read or not poll.legs:
-            return None
+            return
         if isinstance(answer, Refused) or not _is_answer_to(read, answer.segments):
             reason = answer.reason if isinstance(answer, Refused) else ""
-            return self._fail(poll, reason) if poll.node == member else None
+            if poll.node == member:
+                self._fail(poll, reason)
+            return
         poll.read, poll.node = None, ""
         del poll.failures[poll.legs.pop(0).name]
         poll.cursor = poll.cursor.replaced(answer.segments)
         if answer.lost:
-            return self._reply(poll, _too_old(answer.lost, poll.cursor, answer.since))
+            self._reply(poll, _too_old(answer.lost, poll.cursor, answer.since))
+            return
         if read.values and read.segments[0].point is None and not answer.changes:
             answer = structs.replace(answer, lag_ms=1)  # an empty page does not mean that nothing has changed
         if answer.changes or answer.lag_ms:
             poll.cursor = replace(poll.cursor, turn=self._next_turn(poll))
-            return self._reply(poll, answer)
+            self._reply(poll, answer)
+            return
         poll.swept.append((read.group, member, answer.segments))
-        return self._read_next(poll)
+        self._read_next(poll)
 
     def _next_turn(self, poll: _Poll) -> int:
         """Return the turn of the leg after the one that has just answered."""
@@ -261,10 +272,11 @@ class Watches:
         if retry_ns >= poll.give_up_ns:
             group = f" of group {poll.read.group}" if poll.read else ""
             text = f"the changes{group} cannot be read: {reason}; send it again"
-            return self._reply(poll, ShardUnavailable(text))
+            self._reply(poll, ShardUnavailable(text))
+            return
         if poll.failures[name] > 1:
             node.fetch_map()
-        return self.timers.start(poll.id, retry_ns, poll)
+        self.timers.start(poll.id, retry_ns, poll)
 
     # ---- between sweeps ----
 
@@ -272,7 +284,8 @@ class Watches:
         """Wait for a change after a sweep that found none, or reply if the time is over."""
         node, request = self._node, poll.request
         if request.cursor is None or node.now_ns >= poll.until_ns:
-            return self._reply(poll, KeyChanges([], [], 0))
+            self._reply(poll, KeyChanges([], [], 0))
+            return
         poll.give_up_ns = 0
         until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
         self.timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
@@ -289,7 +302,6 @@ class Watches:
                 self.feeds.wait(wait, on_woken)
             else:
                 node.calls.ask(member, AwaitChange(wait), on_woken)
-        return None
 
     def _on_woken(self, name: tuple[str, bytes, KeyRange], shared: _Wait, reply: Woken | Refused) -> None:
         """Skip the positions without changes. Under load they would leave the buffer before the next sweep."""

@@ -82,36 +82,45 @@ class Feeds:
         """Reply with the next changes, a page of values or the position."""
         replica, points = self._up_to_date(read.group), points_of(read.segments)
         if replica is None:
-            return respond(NotPrimary(f"this node is not up to date in group {read.group}"))
+            respond(NotPrimary(f"this node is not up to date in group {read.group}"))
+            return
         low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
         if not all(max(start, low) < min(end, high) for start, end, _ in read.segments):
-            return respond(MalformedRequest("a segment has none of the watched keys"))
+            respond(MalformedRequest("a segment has none of the watched keys"))
+            return
         if len(points) == len(read.segments):
             self._watch(replica)
         if len(points) == len(read.segments) and max(points)[:2] <= replica.log.tail.base:
-            return replica.changes.read(read, partial(self._on_changes, replica, read, respond))
-        return self._read_primary(replica, read, respond)
+            replica.changes.read(read, partial(self._on_changes, replica, read, respond))
+            return
+        self._read_primary(replica, read, respond)
 
     def _on_changes(self, replica: Replica, read: Read, respond: Respond, result: KeyChanges | BusKVError) -> None:
         if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
-            return respond(NotPrimary(f"this node has left group {replica.id}"))
+            respond(NotPrimary(f"this node has left group {replica.id}"))
+            return
         if isinstance(result, KeyChanges) and result.lost and result.since is None:
             # A replica that lags behind a loss does not know the positions of later owners.
-            return self._read_primary(replica, read, respond)
-        return respond(result)
+            self._read_primary(replica, read, respond)
+            return
+        respond(result)
 
     def _read_primary(self, replica: Replica, read: Read, respond: Respond) -> None:
         """Answer a read that needs the newest position: the start of a watch, or a point that may be lost."""
         log, ranges = replica.log, tokens_of(read)
         if not log.is_active:
-            return respond(NotPrimary(f"this node is not the primary of group {read.group}"))
+            respond(NotPrimary(f"this node is not the primary of group {read.group}"))
+            return
         if ranges - replica.store.ranges.served:
-            return respond(outside(read.group))
+            respond(outside(read.group))
+            return
         if log.waiting_count > self._node.knobs.calls_max:
-            return respond(Overloaded(f"group {read.group} has too many requests"))
+            respond(Overloaded(f"group {read.group} has too many requests"))
+            return
         deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         if read.values and read.segments[0].point is None:
-            return _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
+            _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
+            return
         now: Point = (*log.tail.base, replica.store.ranges.committed_version)
         segments = [Segment(start, end, now) for start, end, _ in read.segments]
         result: KeyChanges | BusKVError = KeyChanges([], segments, 0)
@@ -121,7 +130,7 @@ class Feeds:
             if max(points)[:2] > now[:2] and reason != RECREATED:
                 reason = FOREIGN
             result = lost_changes(read, checked, reason) if reason else outside(read.group)
-        return log.reply_when_confirmed("quorum", deadline_ns, respond, result, log.applied_seq)
+        log.reply_when_confirmed("quorum", deadline_ns, respond, result, log.applied_seq)
 
     # ---- waiting ----
 
@@ -136,7 +145,8 @@ class Feeds:
         node, replica, waiting = (self._node, self._up_to_date(wait.group), self.waiting.get(wait.group))
         is_replaced = waiting is not None and waiting.replica is not replica
         if replica is None or is_replaced or self.waiting_count >= node.knobs.calls_max:
-            return reply(Woken(wait.after))
+            reply(Woken(wait.after))
+            return
         self._watch(replica)
         waiting = self.waiting.setdefault(wait.group, _Waiters(replica, wait.after))
         deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
@@ -144,7 +154,6 @@ class Feeds:
         waiting.seen = min(waiting.seen, wait.after)
         waiting.deadline_ns = min(waiting.deadline_ns, deadline_ns)
         self.waiting_count += 1
-        return None
 
     def next_ns(self) -> int:
         """Return the time at which `wake_due` has work."""
@@ -184,7 +193,8 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
 
     def on_page(request: Request, page: ScanPage | BusKVError) -> None:
         if isinstance(page, BusKVError):
-            return respond(page)
+            respond(page)
+            return
         following = page["next"]
         done, *rest = cut(read.segments[:1], [following] if following and following < tokens[1] else [])
         values = [
@@ -198,7 +208,7 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
             for i in page["items"]
         ]
         segments = [done._replace(point=request.read_at), *rest]
-        return respond(KeyChanges(values, segments, 0))
+        respond(KeyChanges(values, segments, 0))
 
     scan = ScanRequest("", "quorum", *tokens, read.limit, keys_only=read.keys_only)
     if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):

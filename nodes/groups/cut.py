@@ -53,31 +53,34 @@ class Pauses(TimedComponent):
             self._end(group)  # its cut has failed, or its coordinator has died
         replica = self._node.replicas.use_primary(group)
         if replica is None:
-            return reply(Refused(NOT_PRIMARY))
+            reply(Refused(NOT_PRIMARY))
+            return
         self._count += 1
         name, version = (replica.log.group.epoch, self._count), replica.store.ranges.version
         until_ns = self._node.now_ns + self._lease_ns
         self._pauses[group] = _Pause(name, replica, version, until_ns, reply)
         replica.store.hold_back(is_commit)
-        return self._check(group)
+        self._check(group)
 
     def on_stop(self, request: Stop, reply: Reply[Stopped]) -> None:
         """Hold back all writes. The end of the log is the group's position in the cut."""
         pause = self._unbroken(request)
         if pause is None or pause.on_drained is not None:
-            return reply(Refused("its pause has ended early"))
+            reply(Refused("its pause has ended early"))
+            return
         if pause.point is None:
             pause.point = (*pause.replica.log.last, pause.ranges_version)
             pause.until_ns = self._node.now_ns + self._lease_ns
             pause.replica.store.hold_back(lambda batch: not batch.is_read)
             self.timers.start(request.group, pause.until_ns)
-        return reply(Stopped())
+        reply(Stopped())
 
     def on_resume(self, request: Resume, reply: Reply[Resumed]) -> None:
         """Let the writes continue. Report the position if no write, here or at a newer primary, has passed it (B1)."""
         pause, node = self._unbroken(request), self._node
         if pause is None:
-            return reply(Refused("its pause has ended early"))
+            reply(Refused("its pause has ended early"))
+            return
         log, point = pause.replica.log, pause.point
         if point is None:
             reply(Refused("it has not stopped"))
@@ -88,7 +91,7 @@ class Pauses(TimedComponent):
                 reply(resumed if error is None else Refused(error.message.partition(";")[0]))
 
             log.reply_when_confirmed("quorum", node.now_ns + node.answer_within_ns, on_confirmed, None, point[1])
-        return self._end(request.group)
+        self._end(request.group)
 
     def on_deadline(self, now_ns: int) -> None:
         for group in self.timers.pop_due(now_ns):
@@ -97,11 +100,12 @@ class Pauses(TimedComponent):
     def _check(self, group: str) -> None:
         pause, now_ns = self._pauses[group], self._node.now_ns
         if now_ns >= pause.until_ns or not self._is_intact(pause):
-            return self._end(group)
+            self._end(group)
+            return
         if pause.on_drained is not None and not pause.replica.store.locks.end.decisions:
             reply, pause.on_drained = pause.on_drained, None
             reply(Drained(pause.name))
-        return self.timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
+        self.timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
 
     def _unbroken(self, request: Stop | Resume) -> _Pause | None:
         pause = self._pauses.get(request.group)

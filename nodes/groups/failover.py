@@ -74,19 +74,22 @@ class Failover:
         group = seal.record
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None or seal.incarnation != log.incarnation:
-            return reply(Refused(NO_REPLICA))
+            reply(Refused(NO_REPLICA))
+            return
         if attempt == log.promised and group.epoch == log.opened_epoch:
-            return None  # a late duplicate must not undo the opening
+            return  # a late duplicate must not undo the opening
         if not log.may_promise(*attempt):
-            return reply(Refused(SUPERSEDED, promised=log.promised))
+            reply(Refused(SUPERSEDED, promised=log.promised))
+            return
         if self._has_map_lost_data(group, log):
             known = self._node.map.groups.get(group.id, log.group)
-            return reply(Refused("the map lacks an epoch that this replica knows", known_record=known))
+            reply(Refused("the map lacks an epoch that this replica knows", known_record=known))
+            return
         if attempt != log.promised:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
         report = Sealed(group.id, *attempt, log.last, log.lease.rest_ms(self._node.now_ns))
-        return self._node.when_durable(partial(reply, report))
+        self._node.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:
         """Return the local log, unless it predates the group's creation or forced recovery."""
@@ -114,23 +117,29 @@ class Failover:
         """Catch up with the newest sealed log, then open the epoch as its primary."""
         group = request.record
         if self._node.own not in group.members:
-            return reply(Refused(NO_REPLICA))
+            reply(Refused(NO_REPLICA))
+            return
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None:  # an empty log would lose data in any but the first epoch of a group (R8)
             if group.last_active is not None:
-                return reply(Refused("this node does not have the log of the group"))
+                reply(Refused("this node does not have the log of the group"))
+                return
             if group.id in self._node.replicas:
                 self._node.fetch_map()  # the stored map triggers the deletion of the old replica
             if not self._membership.may_create(group):
-                return reply(Refused("a deleted group with this id must be removed first"))
+                reply(Refused("a deleted group with this id must be removed first"))
+                return
             log = self._membership.new_replica(group).log
 
         if attempt == log.promised and log.status in LEADING:  # a duplicate
-            return reply(Opened(group.id, *attempt)) if log.opening_has_quorum else None
+            if log.opening_has_quorum:
+                reply(Opened(group.id, *attempt))
+            return
         # A restart may have lost entries that the backups have. In the same epoch, others would get their seqs (R7).
         was_opened = group.epoch <= max(log.opened_epoch, log.last[0])
         if was_opened or not log.may_promise(*attempt):
-            return reply(Refused(SUPERSEDED, promised=log.promised))
+            reply(Refused(SUPERSEDED, promised=log.promised))
+            return
         if attempt != log.promised:
             log.promise(*attempt)
 
@@ -138,9 +147,10 @@ class Failover:
         time_ms, is_time_agreed = request.time or (now_ms, False)
         opening = _Opening(log, group, time_ms - now_ms, is_time_agreed, reply)
         if log.last >= request.best:
-            return self._on_caught_up(opening)
+            self._on_caught_up(opening)
+            return
         gap = Refused("the newest log starts after the end of this one", log_gap=attempt)
-        return log.catch_up.start(
+        log.catch_up.start(
             Member(*request.source),
             goal=request.best,
             on_reached=partial(self._on_caught_up, opening),
@@ -191,13 +201,15 @@ class Failover:
         """Take the role that a group record assigns to this node. An ACTIVE record lets the new primary serve."""
         node = self._node
         if group.id not in node.replicas:
-            return self._membership.create_if_named(group)
+            self._membership.create_if_named(group)
+            return
         log = self._use_log(group)
         if log is None:
-            return node.fetch_map()  # the stored map triggers the deletion of the old replica
+            node.fetch_map()  # the stored map triggers the deletion of the old replica
+            return
         log.members_for_all = min(group.factor, len(node.map.nodes) or group.factor)
         if group.state is not GroupState.ACTIVE:
-            return None
+            return
         is_primary, attempt = group.primary == log.node, (group.epoch, group.nonce)
         if is_primary and attempt == log.promised and log.status is Status.OPENED and log.opening_has_quorum:
             log.activate(group)
@@ -207,4 +219,3 @@ class Failover:
         if not is_primary and log.may_promise(*attempt):
             log.group = group
             log.follower.greet_primary()
-        return None

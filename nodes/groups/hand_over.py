@@ -58,9 +58,10 @@ class _Order:
     def finish(self, replica: Replica, failure: BusKVError | None) -> None:
         """Reply with the group's ranges, or with the failure."""
         if failure is not None:
-            return self.reply(Refused(failure.message))
+            self.reply(Refused(failure.message))
+            return
         owned = replica.store.ranges
-        return self.reply(RangesChanged(self.change.version, owned.committed, owned.handed))
+        self.reply(RangesChanged(self.change.version, owned.committed, owned.handed))
 
 
 @dataclass(slots=True)
@@ -175,7 +176,8 @@ class HandOvers(TimedComponent):
     def _give_if_settled(self, loss: _PendingLoss) -> None:
         node, locks = self._node, loss.replica.store.locks
         if node.now_ns < loss.close_ns:
-            return self.timers.start("give", node.now_ns + POLL_NS)
+            self.timers.start("give", node.now_ns + POLL_NS)
+            return
         if not loss.deadline_ns:
             loss.deadline_ns = node.now_ns
             if node.now_ns >= self._keep_open_until_ns:
@@ -184,7 +186,8 @@ class HandOvers(TimedComponent):
         node.replicas.try_use(loss.replica.id)  # apply committed entries first
         is_held = self._has_transactions(loss.replica, loss.handed.ranges)
         if is_held and node.now_ns < loss.deadline_ns:
-            return self.timers.start("give", node.now_ns + POLL_NS)
+            self.timers.start("give", node.now_ns + POLL_NS)
+            return
         if is_held and locks.closed:
             self._keep_open_until_ns = node.now_ns + node.answer_within_ns
         locks.closed = NO_TOKENS
@@ -196,7 +199,6 @@ class HandOvers(TimedComponent):
                 handed = loss.handed._replace(epoch=replica.log.epoch)
                 change = order.change._replace(hand_over=handed) if handed.number else order.change
                 replica.change_ranges(change, partial(order.finish, replica))
-        return None
 
     def _has_transactions(self, replica: Replica, ranges: Ranges) -> bool:
         """Return whether the ranges contain a hold or an unsettled decision, committed or not."""

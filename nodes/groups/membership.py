@@ -186,10 +186,11 @@ class Membership(TimedComponent):
         if isinstance(paths, Failed):
             self._deleting.remove(group)
             self._node.warn(f"the old replica of group {group} cannot be set aside: {paths.reason}")
-            return self._node.fetch_map()  # the stored map triggers a retry
+            self._node.fetch_map()  # the stored map triggers a retry
+            return
         where = f"; its records are in {', '.join(paths)}" if paths else ""
         self._node.warn(f"group {group} was recovered without the local replica{where}")
-        return self._delete(group, f"resetting the replica of group {group}", keep_entries=True)
+        self._delete(group, f"resetting the replica of group {group}", keep_entries=True)
 
     def _delete(self, group: str, note: str, keep_entries: bool = False) -> None:
         node = self._node

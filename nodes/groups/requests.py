@@ -144,7 +144,8 @@ class Requests:
                 raise MalformedRequest("a request to a node needs the field requests, a list of maps")
             scope = SubjectScope.parse(message.scope) if message.scope else None
         except BusKVError as error:
-            return self.send(ReplyTo(*address), error)
+            self.send(ReplyTo(*address), error)
+            return
         for index, fields in enumerate(requests):
             reply_to = ReplyTo(*address, index)
             try:
@@ -263,7 +264,8 @@ class Requests:
             if isinstance(refusal, WrongShard):
                 node.fetch_map()
             node.replicas.try_use(group)  # a check may have scheduled a round
-            return request.respond(refusal)
+            request.respond(refusal)
+            return
         self.operations += len(request.batch.keys)
         request.may_gather = request.is_impatient and request.batch.consistency == "quorum"
         if replica.submit(request):

@@ -49,20 +49,24 @@ class Slices:
 
         def on_piece(reply: Piece | Refused) -> None:
             if isinstance(reply, Refused):
-                return respond(_lost("its node does not answer"))
+                respond(_lost("its node does not answer"))
+                return
             if not (piece := reply.piece):
-                return respond(_lost("it has expired, or its node has restarted"))
+                respond(_lost("it has expired, or its node has restarted"))
+                return
             data = piece[: node.sizes.entry // 4 * 3] if codec is Codec.JSON else piece
             rest = replace(request, start=request.start + len(data))
             fields = {"data_b64": b64encode(data).decode()} if codec is Codec.JSON else {"data": data}
-            return respond({**fields, "slice": rest.name if rest.start < rest.size else None})
+            respond({**fields, "slice": rest.name if rest.start < rest.size else None})
 
         wanted = FetchPiece(request.number, request.start)
         if request.node == node.config.id:
-            return on_piece(self._transport.piece(wanted))
+            on_piece(self._transport.piece(wanted))
+            return
         if len(node.calls.timers) >= node.knobs.calls_max:
-            return respond(Overloaded("this node has too many slices in progress; send it again"))
-        return node.calls.call(request.node, wanted, on_piece, node.answer_within_ns)
+            respond(Overloaded("this node has too many slices in progress; send it again"))
+            return
+        node.calls.call(request.node, wanted, on_piece, node.answer_within_ns)
 
 
 def _lost(reason: str) -> BusKVError:

@@ -104,7 +104,8 @@ class Snapshots(TimedComponent):
     def _request_chunk(self, group: str) -> None:
         transfer = self._transfers[group]
         if not self._may_continue(transfer):
-            return self.abort(group)
+            self.abort(group)
+            return
         transfer.request_number, transfer.requested_ns = transfer.request_number + 1, self._node.now_ns
         last = (transfer.mark.epoch, transfer.mark.last) if transfer.mark else None
         request = FetchChunk(
@@ -112,7 +113,7 @@ class Snapshots(TimedComponent):
         )
         self._node.calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
-        return self.timers.start(group, self._node.now_ns + retry_ns)
+        self.timers.start(group, self._node.now_ns + retry_ns)
 
     def _may_continue(self, transfer: _Transfer) -> bool:
         """Return whether the replica is still a learner of the same epoch, and so may discard its log (R8)."""
@@ -127,30 +128,34 @@ class Snapshots(TimedComponent):
         replica = node.replicas.use_primary(request.group)
         is_same_disk = request.incarnation == node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
-            return reply(Refused(NOT_PRIMARY))
+            reply(Refused(NOT_PRIMARY))
+            return
         replica.note_fetch()
         mark = node.parts.get(part) if part else replica.store.flusher.mark
         if mark is None:
-            return reply(Trimmed())
+            reply(Trimmed())
+            return
         last = request.last or (mark.epoch, mark.last)
         query = SnapshotRead(part or replica.id, last, request.place, node.sizes.entry)
-        return node.query_disk(query, lambda read: self._send_chunk(replica, part, mark, reply, read))
+        node.query_disk(query, lambda read: self._send_chunk(replica, part, mark, reply, read))
 
     def _send_chunk(
         self, replica: Replica, part: str, mark: Mark, reply: Reply[SnapshotChunk | Trimmed], read: StateChunk | Failed
     ) -> None:
         parts = self._node.parts
         if part and part not in parts:
-            return reply(Trimmed())
+            reply(Trimmed())
+            return
         if not part and mark.handed != replica.store.ranges.handed:
             read = Failed("a hand-over is in progress")
         if isinstance(read, Failed):
-            return reply(Refused(read.reason))
+            reply(Refused(read.reason))
+            return
         table, chunk, cursor = read
         if not part:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
         given = [name for name in parts if parts[name].handed.giver == replica.id]
-        return reply(SnapshotChunk(WireMark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
+        reply(SnapshotChunk(WireMark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
 
     # ---- the learner writes it ----
 
@@ -163,12 +168,14 @@ class Snapshots(TimedComponent):
         if isinstance(reply, SnapshotChunk) and crc32(reply.chunk) != reply.checksum:
             return
         if not self._may_continue(transfer):
-            return self.abort(group)
+            self.abort(group)
+            return
         self.timers.stop(group)
         transfer.request_number += 1
         if isinstance(reply, Trimmed):  # the part's gain is committed, so snapshots of the taker contain its rows
-            return self._queue(transfer, Drop(transfer.part), self._next_part)
-        return self._on_chunk(transfer, mark_of(structs.asdict(reply.mark)), reply)
+            self._queue(transfer, Drop(transfer.part), self._next_part)
+            return
+        self._on_chunk(transfer, mark_of(structs.asdict(reply.mark)), reply)
 
     def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: SnapshotChunk) -> None:
         name = transfer.part or transfer.replica.id
@@ -178,9 +185,11 @@ class Snapshots(TimedComponent):
         transfer.cursor = reply.place if mark.last else None
         go_on = partial(self._write_chunk, transfer, loads, len(reply.chunk))
         if transfer.part and transfer.cursor:
-            return go_on()
+            go_on()
+            return
         if transfer.part:
-            return self._queue(transfer, *loads, Load(name, "", b"", mark), partial(self._on_part_written, mark))
+            self._queue(transfer, *loads, Load(name, "", b"", mark), partial(self._on_part_written, mark))
+            return
 
         transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
         if transfer.mark is None:  # the first chunk: discard the log before touching the state
@@ -192,22 +201,26 @@ class Snapshots(TimedComponent):
             base_seq = max(mark.last, log.applied_seq, log.base_seq, 1)
             transfer.replica = self._replace(transfer.replica, Mark(), (), base_seq)
             transfer.replica.copied = _fraction_before(transfer.cursor)
-            return self._node.when_durable(go_on)
+            self._node.when_durable(go_on)
+            return
         transfer.replica.copied = _fraction_before(transfer.cursor)
         if _spans_hand_over(transfer.mark, mark):
-            return self.abort(name)
-        return go_on()
+            self.abort(name)
+            return
+        go_on()
 
     def _write_chunk(self, transfer: _Transfer, loads: list[Load], chunk_bytes: int) -> None:
         """Write a chunk, and request the next one as soon as few enough are unwritten."""
         if self._transfers.get(transfer.replica.id) is not transfer:
-            return None
+            return
         if not transfer.cursor:
-            return self._queue(transfer, *loads, self._next_part)
+            self._queue(transfer, *loads, self._next_part)
+            return
         self._queue(transfer, *loads)
         if len(transfer.steps) <= CHUNKS_AT_ONCE:
-            return self._pause(chunk_bytes, transfer)
-        return transfer.steps.insert(1, partial(self._pause, chunk_bytes))
+            self._pause(chunk_bytes, transfer)
+            return
+        transfer.steps.insert(1, partial(self._pause, chunk_bytes))
 
     def _queue(self, transfer: _Transfer, *steps: Load | Drop | Callable[[_Transfer], None]) -> None:
         transfer.steps += steps
@@ -217,19 +230,20 @@ class Snapshots(TimedComponent):
         """Begin the first step. A chunk waits for the next ones of its table, as far as DuckDB's memory allows."""
         steps = transfer.steps
         if transfer.is_busy or not steps or self._transfers.get(transfer.replica.id) is not transfer:
-            return None
+            return
         count_max = min(Budget.of(self._node.knobs).duckdb_mb // MB_PER_CHUNK, CHUNKS_AT_ONCE)
         if chunks := _leading_chunks(steps, count_max):
             if len(chunks) == len(steps) < count_max:
-                return None  # the last chunk is followed by another step, so this wait ends
+                return  # the last chunk is followed by another step, so this wait ends
             for _ in chunks[1:]:
                 steps.popleft()
             steps[0] = replace(chunks[0], later=[load.chunk for load in chunks[1:]])
         transfer.is_busy = True
         if isinstance(step := steps[0], Load | Drop):
-            return self._node.query_disk(step, lambda failure: self._end_step(transfer, failure))
+            self._node.query_disk(step, lambda failure: self._end_step(transfer, failure))
+            return
         step(transfer)
-        return self._end_step(transfer, None)
+        self._end_step(transfer, None)
 
     def _end_step(self, transfer: _Transfer, failure: Failed | None) -> None:
         transfer.steps.popleft()
@@ -254,12 +268,14 @@ class Snapshots(TimedComponent):
         missing = [name for name in transfer.next_parts if name not in self._node.parts]
         transfer.part, *transfer.next_parts = missing or [""]
         if transfer.part:
-            return self._request_chunk(group)
+            self._request_chunk(group)
+            return
         assert transfer.mark is not None
         if not transfer.mark.last:  # the source has flushed nothing, so its log is complete
-            return self._finish(transfer, ())
+            self._finish(transfer, ())
+            return
         transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
-        return self._queue(transfer, Load(group, "", b"", transfer.mark), self._read_clients)
+        self._queue(transfer, Load(group, "", b"", transfer.mark), self._read_clients)
 
     def _read_clients(self, transfer: _Transfer) -> None:
         self._node.query_disk(ClientsOf(transfer.replica.id), lambda clients: self._finish(transfer, clients))
@@ -268,15 +284,15 @@ class Snapshots(TimedComponent):
         """Start a replica on the new state. It fetches the log after the mark."""
         group = transfer.replica.id
         if self._transfers.get(group) is not transfer:
-            return None
+            return
         if isinstance(clients, Failed) or not self._may_continue(transfer):
-            return self.abort(group)
+            self.abort(group)
+            return
         assert transfer.mark is not None
         assert group not in self.timers, "no request follows the last chunk"
         del self._transfers[group]
         replica = self._replace(transfer.replica, transfer.mark, clients, transfer.mark.last)
         replica.log.whole_seq = transfer.whole_seq
-        return None
 
 
 def _leading_chunks(steps: deque[Any], count_max: int) -> list[Load]:

@@ -57,24 +57,29 @@ class Changes:
         if ranges - store.ranges.served:
             if not (ranges - store.ranges.committed or store.flusher.is_awaited):
                 store.flusher.barrier(lambda: None)  # the rows of a part join the group in a flush
-            return respond(outside(store.group))
+            respond(outside(store.group))
+            return
 
         segments, lowest = [*read.segments], min(points_of(read.segments))[:2]
         # The buffer begins after the last change of ranges, so a point in it has no earlier owner to consider.
         if lowest[0] != mark.epoch or lowest < store.recent.after:
             segments, reason = checked_points(read, mark)
             if reason:
-                return respond(lost_changes(read, segments, reason))
+                respond(lost_changes(read, segments, reason))
+                return
             lowest = min(points_of(segments))[:2]
         if lowest >= store.recent.after:
             rows, reached = _in_memory(store, read, lowest)
-            return respond(_reply(store, read, segments, rows, reached))
+            respond(_reply(store, read, segments, rows, reached))
+            return
 
         sharing = self._waiting.get(read, [])
         if len(sharing) >= DISK_READS_MAX or (not sharing and len(self._waiting) >= DISK_READS_MAX):
-            return respond(Overloaded(f"too many watches read the oplog of group {store.group}"))
+            respond(Overloaded(f"too many watches read the oplog of group {store.group}"))
+            return
         self._waiting[read] = [*sharing, respond]
-        return None if sharing else self._read_disk(read, segments, lowest)
+        if not sharing:
+            self._read_disk(read, segments, lowest)
 
     def _read_disk(self, read: Read, segments: list[Segment], after: Version) -> None:
         store, mark, losses = self._store, self._store.flusher.end, self._store.ranges.losses
@@ -99,7 +104,8 @@ class Changes:
                 respond(result)
 
         if after >= (flushed.epoch, flushed.last):
-            return store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
+            store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
+            return
         query = ChangesRead(
             store.group,
             tokens_of(read),
@@ -111,7 +117,7 @@ class Changes:
             not read.keys_only,
             read.details,
         )
-        return store.query_disk(query, on_rows)
+        store.query_disk(query, on_rows)
 
 
 def tokens_of(read: Read) -> Ranges:

@@ -142,7 +142,8 @@ class Flusher:
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` when all entries committed so far are on disk."""
         if self.end.last == self.mark.last:
-            return on_done()
+            on_done()
+            return
         self._barriers.append((self.end.last, on_done))
 
     @property

@@ -153,9 +153,11 @@ class Index:
         packed = bytes(heads)
         if len(keys) < leaf.count and len(keys) <= self._leaf_keys_max // 4 and at + 1 < len(self._leaves):
             following = self._leaves[at + 1]
-            return self._replace(at, at + 2, keys + following.keys, packed + following.heads)
+            self._replace(at, at + 2, keys + following.keys, packed + following.heads)
+            return
         if len(keys) > self._leaf_keys_max:
-            return self._replace(at, at + 1, keys, packed)
+            self._replace(at, at + 1, keys, packed)
+            return
         if leaf.expires_at != NEVER_MS:  # the first record to expire may have gone
             expires_at = min(_column(packed, _EXPIRES_AT), default=NEVER_MS)
         packed_keys = _encode(keys) if has_new_keys else leaf.packed_keys
@@ -163,7 +165,6 @@ class Index:
         self.bytes += len(packed_keys) + len(packed) - len(leaf.packed_keys) - len(leaf.heads)
         if expires_at < leaf.expires_at:
             self._schedule(expires_at, self._starts[at])
-        return None
 
     def replace(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes) -> None:
         """Replace all keys in [start, end) by these ascending ones. `heads` has their packed heads."""

@@ -45,8 +45,9 @@ class Indexer:
     def when_indexed(self, ranges: Ranges, deadline_ns: int, on_indexed: Callable[[], None]) -> None:
         """Call `on_indexed` once the index has all keys of these ranges, unless the deadline passes first."""
         if not self._table.unindexed & ranges:
-            return on_indexed()
-        return self.waiting.append((ranges, deadline_ns, on_indexed))
+            on_indexed()
+            return
+        self.waiting.append((ranges, deadline_ns, on_indexed))
 
     def read_on(self, walk: int = 0) -> None:
         """Read the next page of keys, unless a read is in flight. `walk` continues the last one."""

@@ -233,9 +233,9 @@ class Loader:
         if not isinstance(rows, Failed) and flushes != self._table.flushes:
             self._table.reads_repeated = True
             self._dedup_queries = taken + self._dedup_queries
-            return self._query_requests()
+            self._query_requests()
+            return
         self._query_requests()
         result = rows.reason if isinstance(rows, Failed) else DiskRuns(rows, flushes)
         for wanted in taken:
             wanted.resume(result)
-        return None

@@ -150,7 +150,8 @@ class Recent:
         """Add the batches of a committed entry, which has `size` bytes and ends at `last`."""
         if now_ns > self.until_ns:
             self.until_ns = 0
-            return self.restart(last)
+            self.restart(last)
+            return
         if not self._chunks or self._chunks[-1].is_closed or self._is_large(self._chunks[-1]):
             self._chunks.append(Chunk())
         chunk = self._chunks[-1]
@@ -164,7 +165,6 @@ class Recent:
             oldest = self._chunks.popleft()
             self.after = oldest.last
             self._size -= oldest.size
-        return None
 
     def _is_large(self, chunk: Chunk) -> bool:
         """Whether dropping the chunk would empty a good part of the buffer."""

@@ -49,11 +49,12 @@ class PageReader:
         """
         store, end = self._store, request.end or ALL_TOKENS[1]
         if len(store.indexer.waiting) + len(store.loader.misses) > store.knobs.calls_max:
-            return respond(Overloaded(f"group {store.group} has too many reads in flight"))
+            respond(Overloaded(f"group {store.group} has too many reads in flight"))
+            return
         store.operations += 1
         store.key_sample.add([request.start])
         serve = partial(self._serve, request, end, respond, deadline_ns, store.table.range_changes)
-        return store.indexer.when_indexed(Ranges.of([(request.start, end)]), deadline_ns, serve)
+        store.indexer.when_indexed(Ranges.of([(request.start, end)]), deadline_ns, serve)
 
     def _serve(
         self,
@@ -67,18 +68,21 @@ class PageReader:
     ) -> None:
         store = self._store
         if failure is not None or range_changes != store.table.range_changes:
-            return respond(store.unavailable(failure or "a shard was moved or deleted"))
+            respond(store.unavailable(failure or "a shard was moved or deleted"))
+            return
         if request.count_only:
-            return respond(self._count(request, end))
+            respond(self._count(request, end))
+            return
         unread: dict[bytes, int] = {}
         page = self._page(request, end, unread)
         if not unread:
-            return respond(page)
+            respond(page)
+            return
         store.cache_misses += len(unread)
         # The second time, cached values are loaded too, so that no eviction can make the page wait again.
         lengths = {item["key"]: len(item["value"]) for item in page["items"] if is_resumed} | unread
         resume = partial(self._serve, request, end, respond, deadline_ns, range_changes, is_resumed=True)
-        return store.loader.load_records([], lengths, resume, lambda: self._clock() < deadline_ns)
+        store.loader.load_records([], lengths, resume, lambda: self._clock() < deadline_ns)
 
     def _page(self, request: ScanRequest, end: bytes, unread: dict[bytes, int]) -> ScanPage:
         """A value that memory lacks stays empty, and `unread` gets its length."""
@@ -131,23 +135,27 @@ class PageReader:
         assert request.export
         store, (after, until) = self._store, request.export
         if self._exports >= EXPORTS_MAX:
-            return respond(Overloaded(f"too many backups read group {store.group}"))
+            respond(Overloaded(f"too many backups read group {store.group}"))
+            return
         store.operations += 1
         self._exports += 1
 
         def on_chunk(chunk: ExportChunk | Failed) -> None:
             self._exports -= 1
             if isinstance(chunk, Failed):
-                return respond(store.unavailable(chunk.reason))
-            return respond({"rows": chunk.rows, "after": chunk.after, "next": None})
+                respond(store.unavailable(chunk.reason))
+                return
+            respond({"rows": chunk.rows, "after": chunk.after, "next": None})
 
         ranges = Ranges.of([(request.start, request.end or ALL_TOKENS[1])])
         query = Export(store.group, ranges, after, until, store.sizes.page)
         if not ranges:
-            return on_chunk(ExportChunk(b"", None))
+            on_chunk(ExportChunk(b"", None))
+            return
         if (store.flusher.mark.epoch, store.flusher.mark.last) >= until:
-            return store.query_disk(query, on_chunk)
-        return store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
+            store.query_disk(query, on_chunk)
+            return
+        store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
 
     def history(self, request: HistoryRequest, respond: Callable[[HistoryPage | BusKVError], None]) -> None:
         """Reply with a key's versions, newest first."""

@@ -215,18 +215,23 @@ class Store:
         batch = request.batch
         if self._must_wait is not None and self._must_wait(batch):
             parked = _Parked(request, on_reply, batch, len(request.raw))
-            return self._held_back.append(parked) if self._try_park(parked) else None
+            if self._try_park(parked):
+                self._held_back.append(parked)
+            return
         if self.locks:  # rare: transactions over several groups hold keys here
             if refusal := self.locks.refusal(batch):
-                return request.respond(refusal)
+                request.respond(refusal)
+                return
             # A SETTLE step applies the writes of one hold. Its retry must not apply those of a second hold.
             if batch.kinds[0] == b.TXN_STEP and not self._dedup.seen(batch, disk):
                 batch = self.locks.with_held_writes(batch)
         if not self._serves(batch, request.last_hand_over):
-            return request.respond(outside(self.group))
+            request.respond(outside(self.group))
+            return
         if batch.is_read:
-            return self._execute_read(request, on_reply)
-        return self._execute_write(request, on_reply, batch, disk)
+            self._execute_read(request, on_reply)
+            return
+        self._execute_write(request, on_reply, batch, disk)
 
     def _serves(self, batch: Batch, last_hand_over: int | None) -> bool:
         """Return whether the log, not the map, gives the group all keys (R11), and the sender knows its hand-overs."""
@@ -238,15 +243,18 @@ class Store:
     def _execute_read(self, request: Request, on_reply: OnReply) -> None:
         batch = request.batch
         if len(self._parked) > self.knobs.calls_max:
-            return request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
+            request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
+            return
         records, is_hot = self._committed(batch.keys)
         if not is_hot and (cold := self._cold(request, batch, records)):
             if request.is_impatient:
-                return self._refuse_cold(request, cold)
-            return self._load_records(_Parked(request, on_reply, batch, len(request.raw)), records, cold)
+                self._refuse_cold(request, cold)
+                return
+            self._load_records(_Parked(request, on_reply, batch, len(request.raw)), records, cold)
+            return
         self.operations += len(records)
         self.key_sample.add(batch.keys)
-        return on_reply(self._read(batch, records), False)
+        on_reply(self._read(batch, records), False)
 
     def _read(self, batch: Batch, records: list[Known | None]) -> BatchReply:
         """Build the reply to gets. Expired records count as absent."""
@@ -277,11 +285,14 @@ class Store:
         repeats = self._dedup.seen(batch, disk) if not (is_hot or old) and batch.has_commands else ()
         cold = [] if is_hot else self._cold(request, batch, records, repeats)
         if request.is_impatient and (old or cold):
-            return self._refuse_cold(request, sorted({*old, *cold}))
+            self._refuse_cold(request, sorted({*old, *cold}))
+            return
         if old:
-            return self._load_requests(_Parked(request, on_reply, batch, len(raw)))
+            self._load_requests(_Parked(request, on_reply, batch, len(raw)))
+            return
         if cold:
-            return self._load_records(_Parked(request, on_reply, batch, len(raw), disk), records, cold)
+            self._load_records(_Parked(request, on_reply, batch, len(raw), disk), records, cold)
+            return
         self.operations += len(records)
         self.key_sample.add(batch.keys)
         records = self._expire_before(batch.keys, records)
@@ -291,7 +302,7 @@ class Store:
             self.append(batch, raw, evaluation, request.trace)
         if has_held_writes:
             evaluation.reply.cut(len(request.batch))
-        return on_reply(evaluation.reply, is_new)
+        on_reply(evaluation.reply, is_new)
 
     def _evaluate(self, batch: Batch, records: list[Known | None], disk: DiskRuns | None) -> Evaluation:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""

@@ -173,18 +173,20 @@ class Evaluator:
         key = self.batch.keys[i]
         record = self._latest(key)
         if not self._check_condition(i, record):
-            return None
+            return
         if self._is_full and record is None and kind not in (b.DELETE, TOUCH):
-            return self._refuse_new_key(i)
+            self._refuse_new_key(i)
+            return
         try:
             is_written = kind == b.PUT or (
                 record is not None if kind == b.DELETE else self._execute(i, COMMANDS[kind], record)
             )
         except PreconditionFailed as refusal:
-            return self._refuse(i, refusal)
+            self._refuse(i, refusal)
+            return
         if not is_written:
             self.outcomes[i] = self.logged[i] = b.ABSENT
-            return None
+            return
         self.seq += 1
         if kind == b.DELETE:
             self.writes[key], outcome = None, b.DELETED
@@ -192,7 +194,7 @@ class Evaluator:
             self.writes[key] = _put_record(self.batch, i, self.epoch, self.seq, self.time_ms)
             outcome = b.CREATED if record is None else b.REPLACED
         self.logged[i] = outcome
-        return self._set_result(i, (self.epoch, self.seq), outcome)
+        self._set_result(i, (self.epoch, self.seq), outcome)
 
     def _evaluate_no_write(self, i: int, kind: int) -> None:
         if kind == b.ABORT:
@@ -269,13 +271,14 @@ class Evaluator:
         """Evaluate a step of a cross-group transaction. `Locks.refusal` has already checked for conflicts."""
         step = step_of(self._original, 0)
         if step.kind == HOLD:
-            return self._evaluate_hold(digests)
+            self._evaluate_hold(digests)
+            return
         if step.kind == SETTLE and not self.seen:  # return the number of remaining holds
             # The writes are committed, so they apply even if max_payload or free memory has shrunk since the hold.
             self._sizes, self._is_full = b.Sizes(1 << 40), False
             self._log_room = self._reply_room = self._sizes.batch
             self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
-        return self._evaluate_each(digests)
+        self._evaluate_each(digests)
 
     def _evaluate_hold(self, digests: bytes) -> None:
         """Compute the results that the operations will have if the transaction commits, but write nothing (T2)."""
@@ -388,11 +391,13 @@ class Evaluator:
             if write is not None and write.outcome in b.APPLIED and write.version < first.version:
                 if batch.kinds[j] != b.PUT:
                     break  # the full result of a command is not stored either
-                return self._set_found(i, _put_record(batch, j, *write.version, write.run.time_ms))
+                self._set_found(i, _put_record(batch, j, *write.version, write.run.time_ms))
+                return
         if record is not None and record[1:3] < first.version:
-            return self._set_found(i, record)
+            self._set_found(i, record)
+            return
         message = "the batch was executed, but the key has changed since this get; read it again"
-        return self._fail([i], OutcomeUnknown(message, retriable=False))
+        self._fail([i], OutcomeUnknown(message, retriable=False))
 
     def _repeat_decision(self, digests: bytes) -> None:
         """Return the one decision of a transaction (T3) again. Its keys may have been in other groups at the time."""
@@ -402,13 +407,15 @@ class Evaluator:
             self.returned[0] = unsettled.attempt.encode()
         fingerprint = batch.values and batch.values[0]  # a query for the decision has none
         if first and first.outcome == b.MISSING and fingerprint and first.digest != digests[:4]:
-            return self._fail(range(len(batch)), _id_reused(batch, 0))
+            self._fail(range(len(batch)), _id_reused(batch, 0))
+            return
         if unsettled is not None:  # only commits are kept there
             self.outcomes[0] = b.MISSING
         else:
             self._repeat(0, first.digest if first else b"")
         if self.failures:
-            return self._fail(range(len(batch)), from_body(self.failures[0]))
+            self._fail(range(len(batch)), from_body(self.failures[0]))
+            return
         for i in range(1, len(batch)):
             first = self.seen.get(i)
             if first is not None and first.digest == digests[4 * i : 4 * i + 4]:
@@ -416,7 +423,6 @@ class Evaluator:
             else:
                 self._fail([i], not_kept())
         assert not self.writes, "T3: a transaction is decided once"
-        return None
 
     # ---- the reply ----
 

@@ -284,11 +284,12 @@ class CatchUp:
         """Fetch up to `goal`, or to the end of the source's log. Do nothing if that is already in progress."""
         assert self._log.status not in LEADING, "R7: a primary catches up before it opens its epoch"
         if self._fetch is not None and (self._fetch.source, self._fetch.goal) == (source, goal):
-            return None
+            return
         self._fetch = _Fetching(source, goal, on_reached, on_failed)
         if self._log.last[1] < self._log.base_seq:  # emptied, or in the middle of a snapshot
-            return self._fail(self._fetch)
-        return self._request(self._fetch, self._log.last)
+            self._fail(self._fetch)
+            return
+        self._request(self._fetch, self._log.last)
 
     def stop(self) -> None:
         self._fetch, self.retry_ns = None, NEVER_NS
@@ -348,17 +349,21 @@ def reply_to_fetch(
 ) -> None:
     """Send the result of a `LogRead` to a replica that is catching up. This runs on the source."""
     if isinstance(page, Failed):
-        return reply(Refused(page.reason))
+        reply(Refused(page.reason))
+        return
     if log.promised != attempt:  # the log may have been truncated before the read
-        return reply(Refused("another epoch has begun"))
+        reply(Refused("another epoch has begun"))
+        return
     entries = page.entries
     start = decode_entry(entries[0].body).previous if entries else after
     nearest = page.nearest or start
     if nearest == after:
-        return reply(Entries([entry.body for entry in entries], log.last))
+        reply(Entries([entry.body for entry in entries], log.last))
+        return
     if nearest[0] <= after[0] and nearest[1] <= after[1]:  # the logs diverge before `after`
-        return reply(Elsewhere(nearest))
-    return reply(Trimmed())
+        reply(Elsewhere(nearest))
+        return
+    reply(Trimmed())
 
 
 class Discarded:

@@ -341,20 +341,23 @@ class ReplicatedLog(LocalLog):
         arrived: pass the result of `request_round`, or 0 for a new round.
         """
         if level == "one":
-            return respond(reply)
+            respond(reply)
+            return
         progress = self.progress
         if progress is None or not self.is_active:
-            return respond(NotPrimary(f"group {self.group.id} has another primary; read the map"))
+            respond(NotPrimary(f"group {self.group.id} has another primary; read the map"))
+            return
         if len(progress.group.members) == 1:  # a single member needs no round
             if seq <= self.applied_seq:
-                return respond(reply)
-            return self._await_commit.add(Waiting(seq, 0, deadline_ns, respond, reply, is_read))
+                respond(reply)
+                return
+            self._await_commit.add(Waiting(seq, 0, deadline_ns, respond, reply, is_read))
+            return
         queue = self._await_all if level == "all" else self._await_round
         awaited = round or progress.schedule_round(of_all=level == "all")
         queue.add(Waiting(seq, awaited, deadline_ns, respond, reply, is_read))
         if round and len(queue) == 1:
             self._commit_and_reply()  # the round may have completed during a disk read
-        return None
 
     # ---- timeouts and failures ----
 
@@ -421,7 +424,8 @@ class ReplicatedLog(LocalLog):
             if entry.records[0].kind not in ALONE and status == "rolled_back":
                 lost.append(i)
         if not lost:
-            return reply(Noted(lost))
+            reply(Noted(lost))
+            return
 
         def respond(error: BusKVError | None) -> None:
             reply(Noted(lost) if error is None else Refused())
@@ -430,7 +434,7 @@ class ReplicatedLog(LocalLog):
         record.decoded = self._store.read(record, 0, 0, 0)
         self.append(record, sum([len(bodies[i]) for i in lost]))
         deadline_ns = self.now_ns + self.knobs.answer_within_ms * MILLISECOND_NS
-        return self.reply_when_durable("quorum", deadline_ns, respond, None)
+        self.reply_when_durable("quorum", deadline_ns, respond, None)
 
     # ---- status and time ----
 

@@ -132,19 +132,23 @@ class SqlGateway:
     def start(self, request: SqlRequest, codec: Codec, respond: Respond, trace: str = "") -> None:
         """Run a query, or continue its result. `respond` receives an encoded reply or an error."""
         if request.cursor:
-            return self._continue(request, codec, respond)
+            self._continue(request, codec, respond)
+            return
         if self._queries >= QUERIES_MAX:
-            return respond(Overloaded("this node has too many queries in progress; send it again"))
+            respond(Overloaded("this node has too many queries in progress; send it again"))
+            return
         self._queries += 1
         query = _Query(request, codec, respond, trace, self._node.now_ns)
-        return self._map_reader.refresh(partial(self._attempt, query))
+        self._map_reader.refresh(partial(self._attempt, query))
 
     def _attempt(self, query: _Query, is_map_current: bool) -> None:
         node, knobs, request = self._node, self._node.knobs, query.request
         if not node.map.keyspaces:
-            return self._finish(query, ShardUnavailable("no shards exist yet; send it again"))
+            self._finish(query, ShardUnavailable("no shards exist yet; send it again"))
+            return
         if request.keyspace and request.keyspace not in node.map.keyspaces:
-            return self._finish(query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}"))
+            self._finish(query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}"))
+            return
         sql = Sql(
             request.query,
             query.codec.value,
@@ -159,7 +163,6 @@ class SqlGateway:
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
         node.query_disk(sql, lambda pages: self._on_ended(attempt, pages))
         self._attempts[sql.ticket] = attempt
-        return None
 
     def _on_ended(self, attempt: _Attempt, pages: list[bytes] | Failed) -> None:
         """The process has ended. Reply with the first page, or decide whether to try again."""
@@ -170,19 +173,22 @@ class SqlGateway:
         self._abort(attempt, ShardUnavailable("the primaries were too slow; send it again"))
         if not isinstance(pages, Failed):  # the process did not need the rows whose fetch may have failed
             self.results.keep(attempt.sql.cursor, query.request.keyspace, query.codec.value, pages)
-            return self._finish(query, pages[0])
+            self._finish(query, pages[0])
+            return
         spent_ms, timeout_ms = self._spent_ms(query), node.knobs.sql_timeout_ms
         if error is None and spent_ms >= timeout_ms:  # the query may not be at fault
             error = attempt.failure if was_beginning else query.trouble
         if error is None and pages.code:
-            return self._finish(query, from_body({"code": pages.code, "message": pages.reason}))
+            self._finish(query, from_body({"code": pages.code, "message": pages.reason}))
+            return
         if error is None:
-            return self._finish(query, ShardUnavailable(f"{pages.reason}; send it again"))
+            self._finish(query, ShardUnavailable(f"{pages.reason}; send it again"))
+            return
         if not error.retriable or spent_ms > timeout_ms // 2:
-            return self._finish(query, error)
+            self._finish(query, error)
+            return
         self.timers.start(attempt.read, node.now_ns + query.pause_ns, query)
         query.trouble, query.pause_ns = error, min(2 * query.pause_ns, PAUSE_NS_MAX)
-        return None
 
     def on_deadline(self, now_ns: int) -> None:
         for query in self.timers.pop_due(now_ns):
@@ -280,17 +286,18 @@ class SqlGateway:
     def _on_begun(self, attempt: _Attempt, id: str, reply: SqlBegun | Refused) -> None:
         assert attempt.primaries is not None
         if isinstance(reply, Refused):
-            return self._on_refused(attempt, id, reply)
+            self._on_refused(attempt, id, reply)
+            return
         if attempt.failure is not None:
-            return None
+            return
         if not attempt.is_map_current and reply.map_version > attempt.map.map_version:
             stale = "this node has an old map, and the map's store does not answer; send it again"
-            return self._abort(attempt, ShardUnavailable(stale))
+            self._abort(attempt, ShardUnavailable(stale))
+            return
         for group in attempt.primaries[id]:
             attempt.owned[group] = reply.ranges.get(group, NO_TOKENS)
         if len(attempt.owned) == sum(map(len, attempt.primaries.values())):
             self._assign_shards(attempt)
-        return None
 
     def _assign_shards(self, attempt: _Attempt) -> None:
         """Choose one group for each shard (Q2). During a hand-over two groups may have it, or none."""
@@ -302,12 +309,14 @@ class SqlGateway:
                 own = shards.setdefault(map.groups[group].primary, {}).setdefault(group, [])
                 own.append(ShardBounds(*tokens, shard.keyspace, shard.id))
             elif shard.keyspace in map.reveal_targets:
-                return self._abort(attempt, being_replaced(shard.keyspace))
+                self._abort(attempt, being_replaced(shard.keyspace))
+                return
             elif shard.state not in (ShardState.NEW, ShardState.DELETED):
                 moving = f"shard {shard.id} is moving to another group; send it again"
-                return self._abort(attempt, ShardUnavailable(moving))
+                self._abort(attempt, ShardUnavailable(moving))
+                return
         attempt.shards = shards
-        return self._serve(attempt)
+        self._serve(attempt)
 
     def _on_refused(self, attempt: _Attempt, id: str, reply: Refused) -> None:
         groups = ", ".join((attempt.primaries or {})[id])
@@ -319,7 +328,7 @@ class SqlGateway:
         """Give the waiting process a piece if one is ready, and fetch ahead."""
         wanted = attempt.wanted
         if wanted is None or attempt.shards is None:
-            return None
+            return
         if wanted.scan > attempt.last_scan:
             attempt.last_scan = wanted.scan
             attempt.scans[wanted.scan] = _Scan(wanted, {id: _NodeScan() for id in attempt.shards})
@@ -327,13 +336,15 @@ class SqlGateway:
                 del attempt.scans[next(iter(attempt.scans))]
         scan = attempt.scans.pop(wanted.scan, None)
         if scan is None:
-            return self._abort(attempt, SqlFailed("the query reads too many views at once"))
+            self._abort(attempt, SqlFailed("the query reads too many views at once"))
+            return
         if not scan.pieces and not scan.streams:
-            return self._feed(attempt, b"")
+            self._feed(attempt, b"")
+            return
         attempt.scans[wanted.scan] = scan  # the scan that was used last is dropped last
         if scan.pieces:
             self._feed(attempt, scan.pieces.popleft())
-        return self._fetch(attempt, scan)
+        self._fetch(attempt, scan)
 
     def _fetch(self, attempt: _Attempt, scan: _Scan) -> None:
         assert attempt.shards is not None
@@ -362,7 +373,8 @@ class SqlGateway:
         if attempt.scans.get(scan.wanted.scan) is not scan:  # an abort drops all scans
             return
         if isinstance(reply, Refused):
-            return self._on_refused(attempt, id, reply)
+            self._on_refused(attempt, id, reply)
+            return
         stream = scan.streams[id]
         stream.is_fetching = False
         if reply.chunk is None:
@@ -391,10 +403,9 @@ class SqlGateway:
                 respond(reply.body)
 
         if len(self._node.calls.timers) >= self._node.knobs.calls_max:
-            return respond(Overloaded("this node has too many queries in progress; send it again"))
-        return self._call(
-            id, SqlFetchPage(request.cursor, request.keyspace, codec.value), self.results.on_page, on_page
-        )
+            respond(Overloaded("this node has too many queries in progress; send it again"))
+            return
+        self._call(id, SqlFetchPage(request.cursor, request.keyspace, codec.value), self.results.on_page, on_page)
 
     def _call(self, id: str, request: Q, handler: Callable[[Q, Reply[R]], None], on_done: Reply[R]) -> None:
         """Send a request to a node, or pass it to `handler` if that is this node. Silence becomes a refusal."""

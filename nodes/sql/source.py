@@ -60,11 +60,14 @@ class SqlSource(TimedComponent):
         node, id, groups = self._node, request.read, request.groups
         replicas = [replica for group in groups if (replica := node.replicas.use_primary(group))]
         if len(replicas) < len(groups):
-            return reply(Refused("it is not the active primary"))
+            reply(Refused("it is not the active primary"))
+            return
         if node.flush_stalled:
-            return reply(Refused(f"it {node.trouble}"))
+            reply(Refused(f"it {node.trouble}"))
+            return
         if id in self._beginning or len(self._beginning) >= BEGINNING_MAX:
-            return reply(Refused("too many queries wait for it"))
+            reply(Refused("too many queries wait for it"))
+            return
         span = None
         if request.trace:
             attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
@@ -75,21 +78,22 @@ class SqlSource(TimedComponent):
         for replica in replicas:  # make sure that no later epoch has begun (R5)
             log, on_confirmed = replica.log, partial(self._on_confirmed, read, replica)
             log.reply_when_confirmed("quorum", deadline_ns, on_confirmed, None, log.applied_seq)
-        return None
 
     def _on_confirmed(self, read: _Beginning, replica: Replica, error: BusKVError | None) -> None:
         if not self._is_waiting(read):
-            return None
+            return
         if error is not None:
-            return self._refuse(read, error.message.partition(";")[0])
+            self._refuse(read, error.message.partition(";")[0])
+            return
         # A transaction is acknowledged before its participants apply it (T6).
         start, end = read.request.settled
         writers = replica.store.locks.committed.writers
         attempts = {attempt for token, attempt in writers.items() if start <= token < end}
         if not attempts:
-            return replica.store.flusher.barrier(partial(self._on_flushed, read))
+            replica.store.flusher.barrier(partial(self._on_flushed, read))
+            return
         read.held.append((replica, attempts))
-        return self.timers.start(read.request.read, self._node.now_ns + POLL_NS)
+        self.timers.start(read.request.read, self._node.now_ns + POLL_NS)
 
     def on_deadline(self, now_ns: int) -> None:
         for id in self.timers.pop_due(now_ns):
@@ -116,10 +120,11 @@ class SqlSource(TimedComponent):
 
         def on_begun(ranges: dict[str, list[bytes]] | Failed) -> None:
             if isinstance(ranges, Failed):
-                return self._refuse(read, ranges.reason)
+                self._refuse(read, ranges.reason)
+                return
             if read.span is not None:
                 node.tracer.end(read.span, "")
-            return read.reply(SqlBegun({id: Ranges(own) for id, own in ranges.items()}, node.map.map_version))
+            read.reply(SqlBegun({id: Ranges(own) for id, own in ranges.items()}, node.map.map_version))
 
         lifetime_ms = min(request.lifetime_ms, node.knobs.sql_timeout_ms) + GRACE_MS
         node.query_disk(BeginRead(request.read, request.groups, lifetime_ms), on_begun)
@@ -147,8 +152,9 @@ class SqlSource(TimedComponent):
 
         def on_chunk(result: ScanChunk | Failed) -> None:
             if isinstance(result, Failed):
-                return reply(Refused(result.reason))
-            return reply(SqlChunk(result.chunk, result.ends_piece))
+                reply(Refused(result.reason))
+                return
+            reply(SqlChunk(result.chunk, result.ends_piece))
 
         bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
         position = request.read, request.scan, request.number

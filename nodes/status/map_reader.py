@@ -51,21 +51,21 @@ class MapReader(TimedComponent):
     def read(self, respond: Respond) -> None:
         """Reply with the stored map. Concurrent requests share one read."""
         if len(self._waiters) >= self._node.knobs.calls_max:
-            return respond(Overloaded("too many map requests in flight; send it again"))
+            respond(Overloaded("too many map requests in flight; send it again"))
+            return
         self._waiters.append(respond)
         if len(self._waiters) == 1:
             self._start_read("read", self._node.answer_within_ns - 100 * MILLISECOND_NS)
-        return None
 
     def check(self, on_done: Callable[[str], None]) -> None:
         """Call `on_done` with the store's problem, or with "" if its map is at least as new as the local one."""
         if len(self._checkers) >= self._node.knobs.calls_max:
-            return on_done("")
+            on_done("")
+            return
         self._checkers.append(on_done)
         if len(self._checkers) == 1:
             self._known_version = self._node.map.map_version
             self._start_read("check", CHECK_TIMEOUT_NS)
-        return None
 
     def refresh(self, on_done: Callable[[bool], None]) -> None:
         """Adopt the map from a read that begins after this call. Then call `on_done` with whether that succeeded."""

@@ -167,7 +167,8 @@ class NodeLog:
             began_ns = perf_counter_ns()
             try:
                 self._commit(appends)
-                return self.commits.add(perf_counter_ns() - began_ns)
+                self.commits.add(perf_counter_ns() - began_ns)
+                return
             except sqlite3.Error as error:
                 if self._db.in_transaction:
                     self._db.execute("ROLLBACK")

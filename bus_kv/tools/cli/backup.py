@@ -98,7 +98,8 @@ async def backup_create(
     task = stop_on_sigterm()
     with opened(location) as folder:
         if every is None:
-            return await _back_up(call, folder, keyspace or [], full, keep)
+            await _back_up(call, folder, keyspace or [], full, keep)
+            return
         with suppress(asyncio.CancelledError):  # a signal is the normal end
             while True:
                 started_s, pause_s = time.monotonic(), every / 1000
@@ -112,7 +113,7 @@ async def backup_create(
                 if task.cancelling():  # the signal arrived just as the backup ended
                     break
                 await asyncio.sleep(started_s + pause_s - time.monotonic())
-        return None
+        return
 
 
 async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool, keep_ms: int | None) -> None:

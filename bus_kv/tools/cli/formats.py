@@ -28,13 +28,13 @@ class OutputFormat(StrEnum):
 def write_table(found: Rows) -> None:
     rows = [[*map(cell_text, row)] for row in found.rows]
     if len(rows) <= WRAPPED_ROWS_MAX:
-        return print_table(found.columns, rows)
+        print_table(found.columns, rows)
+        return
     rows.insert(0, found.columns)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print("  ".join(map(str.ljust, row, widths)).rstrip())
     sys.stdout.flush()
-    return None
 
 
 def write_csv(found: Rows) -> None:

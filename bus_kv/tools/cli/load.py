@@ -100,7 +100,8 @@ async def load(
         if file or format or progress or restart or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
         where: Destination = {"keyspace": keyspace or "default", "consistency": level}
-        return await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where)
+        await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where)
+        return
     if follow or bucket_config or extra_keys:
         raise UsageError("--follow, --extra-keys and --bucket-config need --from-bucket")
     if file is None:
@@ -137,7 +138,6 @@ async def load(
         raise CommandFailed("BAD_ROW", f"{source}: loaded no row{skipped}; check the file and the options")
     call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
-    return None
 
 
 async def _load_bucket(

@@ -74,11 +74,16 @@ async def sql(
     except UnicodeDecodeError:
         raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
     if format is OutputFormat.PARQUET:
-        return write_parquet(await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace)))
+        write_parquet(await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace)))
+        return
     found = await call.with_client(lambda db: db.sql(text, keyspace=keyspace))
     if call.out.as_json:
-        return call.out.document({"columns": found.columns, "rows": found.rows})
-    return write_csv(found) if format is OutputFormat.CSV else write_table(found)
+        call.out.document({"columns": found.columns, "rows": found.rows})
+        return
+    if format is OutputFormat.CSV:
+        write_csv(found)
+    else:
+        write_table(found)
 
 
 async def history(
@@ -230,7 +235,8 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
             try:
                 received = await next_changes(call, changes)
             except KeyspaceUnknown:
-                return call.out.warning(f"the keyspace {name} was deleted")
+                call.out.warning(f"the keyspace {name} was deleted")
+                return
             except CursorTooOld as error:
                 call.out.warning(f"operations of {name} are skipped: {error.message.partition(': ')[0]}")
                 changes, received = watch(keyspace=name, since=error.cursor), []

@@ -103,7 +103,8 @@ async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -
     try:
         health = await cluster.wait_healthy()
     except ClusterError as error:
-        return call.out.warning(str(error))
+        call.out.warning(str(error))
+        return
     if jaeger_url:
         await _trace_examples(cluster)
     try:
@@ -127,7 +128,7 @@ async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -
         call.out.line(f"console    {console_url}")
     if jaeger_url:
         call.out.line(f"traces     {jaeger_url}/search?service=bus-kv")
-    return _suggest(call, cluster, jaeger_url)
+    _suggest(call, cluster, jaeger_url)
 
 
 async def _trace_examples(cluster: LocalCluster) -> None:

@@ -114,7 +114,8 @@ def _with_options(error: CursorTooOld) -> CursorTooOld:
 def _print(call: Call, change: Change) -> None:
     if not call.out.as_json:
         value = "" if change.value is None else f"  {show(change.value)}"
-        return call.out.line(f"{version_text(change.version)}  {change.op}  {show(change.key)}{value}")
+        call.out.line(f"{version_text(change.version)}  {change.op}  {show(change.key)}{value}")
+        return
     fields = {
         "op": change.op,
         "key": change.key,
@@ -124,7 +125,7 @@ def _print(call: Call, change: Change) -> None:
         "expires_at": change.expires_at,
         "cursor": change.cursor,
     }
-    return call.out.document({name: value for name, value in fields.items() if value is not None})
+    call.out.document({name: value for name, value in fields.items() if value is not None})
 
 
 # ---- publish ----

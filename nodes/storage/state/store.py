@@ -471,7 +471,8 @@ class StateStore:
         """Reattach the file, once the queries on the old attachment have finished or timed out."""
         for _ in range(ATTACH_TRIES_MAX):
             try:
-                return self._file.reattach()
+                self._file.reattach()
+                return
             except duckdb.ResourceInUseException:
                 self._wait()
             except (duckdb.Error, OSError) as error:
