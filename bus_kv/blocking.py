@@ -4,30 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager
 from inspect import isawaitable
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from bus_kv.client import admin as administration
-from bus_kv.client.arguments import as_key
+from bus_kv.client.arguments import Text, as_key
 from bus_kv.client.client import Client, connect
+from bus_kv.client.results import Entry, Receipt
 from bus_kv.client.transactions import Transaction
-from bus_kv.client.watch import Watch
+from bus_kv.client.watch import Change, Watch
 from bus_kv.errors import NodeUnknown, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from bus_kv.runtime.background import Background, Blocking, blocking
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from bus_kv.client.arguments import Text
-    from bus_kv.client.results import Entry, Receipt
-    from bus_kv.client.watch import Change
 
 T = TypeVar("T")
 

@@ -14,16 +14,13 @@ The fixture needs bus_kv[node] and nats-server. pytest imports this module at ev
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import pytest
 
 import bus_kv
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Warn
+from bus_kv.core.machine import Effect, Warn
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.errors import BusKVError
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
+from bus_kv.protocol.messages.base import NodeRequest, R, Reply
+from bus_kv.protocol.shard_map import ShardMap
+from bus_kv.subjects import Subjects
 from coordinator.view import Clocks, ClusterView
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.machine import Effect
-    from bus_kv.errors import BusKVError
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages.base import NodeRequest, R, Reply
-    from bus_kv.protocol.shard_map import ShardMap
-    from bus_kv.subjects import Subjects
 
 FORGET_AFTER_NS = 600 * SECOND_NS
 """How long a request waits for its reply. A new primary replies to `Open` only when it has caught up."""

@@ -8,20 +8,20 @@ before the store has confirmed it.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from bus_kv.core.counters import Endpoint
-from bus_kv.core.machine import Halt, Publish, Ready, Received, Responded, StoreCas, Stored, StoreGet
+from bus_kv.core.machine import Event, Halt, Publish, Ready, Received, Responded, StoreCas, Stored, StoreGet
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
 from bus_kv.protocol.format import UnusableFormat
 from bus_kv.protocol.messages.events import decode_operation, decode_suspicion
-from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.replies import failure_headers
 from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, delta, settings_of, stored_map, to_document
 from coordinator.admin.operations import Operations, Reporter
@@ -31,7 +31,7 @@ from coordinator.admin.verbs import PENDING_MAX, STORE_VERBS, WAIT_NS, Admin
 from coordinator.balance.balancer import AutoBalancer, with_balance
 from coordinator.balance.nodes import ended_moves
 from coordinator.balance.shards import with_factors
-from coordinator.context import CoordinatorContext
+from coordinator.context import CoordinatorConfig, CoordinatorContext
 from coordinator.groups.detector import Detector, Monitor
 from coordinator.groups.failover import Failovers, groups_below_floor, next_groups, nodes_to_poll
 from coordinator.groups.roles import new_epochs, with_write_quorums
@@ -40,15 +40,7 @@ from coordinator.shards.hand_over import HandOverDriver, with_finished_hand_over
 from coordinator.shards.layout import first_layout
 from coordinator.shards.ranges import RangeOrders, with_confirmed_ranges, without_unused
 from coordinator.shards.staging import with_reveal_steps
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from bus_kv.core.machine import Event
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages.heartbeat import Heartbeat
-    from coordinator.context import CoordinatorConfig
-    from coordinator.view import ClusterView
+from coordinator.view import ClusterView
 
 MAP_KEY = "map"
 EVENT_BYTES_MAX = 16 << 10

@@ -6,14 +6,10 @@ compare-and-set. A coordinator takes a lease that has not changed for `lease_s` 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from bus_kv.core.machine import Note, StoreCas, Stored, StoreGet
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import SECOND_NS
-
-if TYPE_CHECKING:
-    from coordinator.context import CoordinatorContext
+from coordinator.context import CoordinatorContext
 
 KEY = "leader"
 

@@ -6,31 +6,25 @@ import asyncio
 import contextlib
 import logging
 import secrets
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.core.machine import Received
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
-from bus_kv.runtime.nats_bus import BusError, NatsBus
+from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus
 from bus_kv.runtime.otlp import Source
-from bus_kv.runtime.process import check_cluster_format, run_server, unless_stopped
+from bus_kv.runtime.process import ServerOptions, check_cluster_format, run_server, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import Subjects, last_token
 from coordinator.admin.operations import KINDS
 from coordinator.context import CoordinatorConfig
 from coordinator.coordinator import CoordinatorMachine
 from observability import catalogue as c
+from observability.catalogue import Reading
 from observability.metrics import common, exported, requests
 from observability.traces import span_exporter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bus_kv.runtime.nats_bus import MapStore
-    from bus_kv.runtime.process import ServerOptions
-    from observability.catalogue import Reading
 
 log = logging.getLogger("bus_kv.coordinator")
 

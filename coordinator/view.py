@@ -6,23 +6,19 @@ replies.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.shard_map import GroupState, ShardMap, are_different_clusters, settings_of
+from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
+from bus_kv.protocol.ranges import HandOver, Ranges
+from bus_kv.protocol.settings import Settings
+from bus_kv.protocol.shard_map import Group, GroupState, Member, Shard, ShardMap, are_different_clusters, settings_of
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
-    from bus_kv.protocol.ranges import HandOver, Ranges
-    from bus_kv.protocol.settings import Settings
-    from bus_kv.protocol.shard_map import Group, Member, Shard
-
-    Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
-    """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
+Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
+"""Applies a requested change. Returns the same map if the change is in effect or has to wait."""
 
 Condition: TypeAlias = Literal["hot shard", "small shards", "busy group", "spare group", "below floor"]
 Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again"]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MEMORY_MB_MIN
 from bus_kv.runtime.connection import server_option
@@ -21,9 +21,6 @@ from bus_kv.runtime.process import (
 )
 from nodes.process import NodeOptions, serve_node
 from observability.log import set_up_logging
-
-if TYPE_CHECKING:
-    import argparse
 
 
 def _add_options(parser: argparse.ArgumentParser) -> None:

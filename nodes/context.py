@@ -7,16 +7,18 @@ do not import the module that imports them.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import blake2b, shake_128
 from itertools import repeat
 from operator import or_, rshift
 from struct import unpack
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from bus_kv.core.counters import Dropped, Durations, Endpoint
+from bus_kv.core.disk import DiskQuery, Failed, Mark, Result
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Publish, Warn
+from bus_kv.core.machine import Effect, Publish, Received, Warn
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
 from bus_kv.core.tracing import Tracer
@@ -24,19 +26,13 @@ from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX, Refused
+from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
 from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
+from bus_kv.subjects import Subjects
 from nodes.memory import Budget
 from nodes.payload import PayloadLimits
 from nodes.replica import Replicas
 from nodes.samples import Samples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.disk import DiskQuery, Failed, Mark, Result
-    from bus_kv.core.machine import Effect, Received
-    from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
-    from bus_kv.subjects import Subjects
 
 FORGET_AFTER_NS = 10 * SECOND_NS
 """How long a request to another node waits for its reply."""

@@ -5,15 +5,16 @@ A malformed message is counted and then treated as lost.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, assert_never
+from typing import assert_never
 
 from bus_kv.core.disk import LogRead
-from bus_kv.core.machine import Publish
+from bus_kv.core.machine import Publish, Received
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.messages.base import FetchPiece, FromReplica, Message, Refused, decode, to_wire
+from bus_kv.protocol.messages.base import FetchPiece, FromReplica, Message, Refused, Reply, decode, to_wire
 from bus_kv.protocol.messages.cut import Drain, Resume, Stop
 from bus_kv.protocol.messages.failover import Activate, Copies, Copy, ListCopies, Open, Remember, Remembered, Seal
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE
@@ -36,25 +37,19 @@ from bus_kv.protocol.messages.sql import SqlBegin, SqlEnd, SqlFetch, SqlFetchPag
 from bus_kv.protocol.messages.watch import AwaitChange, ReadChanges
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.shard_map import group_to_document, to_document
+from nodes.context import Context
+from nodes.groups.changes import Feeds
+from nodes.groups.cut import Pauses
+from nodes.groups.failover import Failover
+from nodes.groups.hand_over import HandOvers
+from nodes.groups.snapshot import Snapshots
+from nodes.groups.transport import Transport
+from nodes.kv.index import Index
+from nodes.replica import Replica
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import NOT_PRIMARY
+from nodes.sql.query import SqlGateway
 from nodes.status.heartbeats import heartbeat_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.machine import Received
-    from bus_kv.protocol.messages.base import Reply
-    from nodes.context import Context
-    from nodes.groups.changes import Feeds
-    from nodes.groups.cut import Pauses
-    from nodes.groups.failover import Failover
-    from nodes.groups.hand_over import HandOvers
-    from nodes.groups.snapshot import Snapshots
-    from nodes.groups.transport import Transport
-    from nodes.kv.index import Index
-    from nodes.replica import Replica
-    from nodes.sql.query import SqlGateway
 
 
 class Control:

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from bus_kv.knobs import MEMORY_MB_MIN
-
-if TYPE_CHECKING:
-    from bus_kv.knobs import Knobs
+from bus_kv.knobs import MEMORY_MB_MIN, Knobs
 
 FIXED_MB = 320
 """Python and its libraries, the deduplication window, and the buffers of NATS and of watches."""

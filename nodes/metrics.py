@@ -5,22 +5,18 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from bus_kv.runtime.driver import Driver
+from nodes.node import NodeMachine
+from nodes.replica import Replica
 from nodes.status import reports as views
+from nodes.storage.log import NodeLog
+from nodes.storage.state.store import StateStore
 from observability import catalogue as c
+from observability.catalogue import Reading
 from observability.metrics import common, requests, resident_bytes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bus_kv.runtime.driver import Driver
-    from nodes.node import NodeMachine
-    from nodes.replica import Replica
-    from nodes.storage.log import NodeLog
-    from nodes.storage.state.store import StateStore
-    from observability.catalogue import Reading
 
 
 def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateStore) -> Iterator[Reading]:

@@ -7,9 +7,10 @@ backups and the disk, and `_on_durable` reports the fsync to the log.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.core.disk import Answered, Append, EntryRow, ReplicaRow, Truncation
 from bus_kv.core.machine import (
@@ -18,6 +19,7 @@ from bus_kv.core.machine import (
     AppendStalled,
     Calls,
     Checkpointed,
+    Event,
     FlushStalled,
     Halt,
     MaintenanceFailed,
@@ -30,15 +32,16 @@ from bus_kv.core.machine import (
     Subscribe,
     notes_of,
 )
-from bus_kv.core.timers import NEVER_NS
+from bus_kv.core.timers import NEVER_NS, Timers
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
-from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages.base import to_wire
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import (
     NodeState,
@@ -49,9 +52,10 @@ from bus_kv.protocol.shard_map import (
     from_document,
     stored_map,
 )
+from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS, parse_request
 from bus_kv.protocol.watch import ChangesRequest
-from nodes.context import Context
+from nodes.context import Component, Context, NodeConfig
 from nodes.dispatch import Control
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
@@ -67,26 +71,15 @@ from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
+from nodes.replica import Replica
 from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
 from nodes.status import reports as views
-from nodes.status.heartbeats import Presence, Suspicions
+from nodes.status.heartbeats import Beats, Presence, Suspicions
 from nodes.status.map_reader import MapReader
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.machine import Event
-    from bus_kv.core.timers import Timers
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.public_map import PublicMap
-    from bus_kv.protocol.status import Health
-    from nodes.context import Component, NodeConfig
-    from nodes.replica import Replica
-    from nodes.status.heartbeats import Beats
-
-    Reply = Callable[[dict[str, Any] | BusKVError], None]
+Reply = Callable[[dict[str, Any] | BusKVError], None]
 
 VERB_OPERATIONS = 2
 """A single request counts as this many operations of a batch toward the size of a turn."""

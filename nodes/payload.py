@@ -6,18 +6,13 @@ every other node must be able to send. So a node works with the smallest limit o
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat
+from bus_kv.protocol.shard_map import NodeState, ShardMap
 from bus_kv.protocol.status import PAYLOAD_REASON
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat
-    from bus_kv.protocol.shard_map import ShardMap
 
 OVERSIZED_SHOWN_NS = 60 * SECOND_NS
 COORDINATOR_SILENCE_NS = 5 * SECOND_NS

@@ -6,22 +6,24 @@ import asyncio
 import contextlib
 import logging
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import bus_kv
-from bus_kv.core.disk import Mark
-from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt
+from bus_kv.core.disk import Mark, ReplicaRow
+from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt, Span
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from bus_kv.protocol.shard_map import stored_map
+from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
-from bus_kv.runtime.nats_bus import NatsBus
+from bus_kv.runtime.nats_bus import MapStore, NatsBus
 from bus_kv.runtime.otlp import Source
 from bus_kv.runtime.process import (
     GarbageCollector,
@@ -43,15 +45,6 @@ from nodes.storage.state.file import STATE_NAME, set_aside
 from nodes.storage.state.store import StateStore
 from observability.metrics import exported
 from observability.traces import span_exporter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from bus_kv.core.disk import ReplicaRow
-    from bus_kv.core.machine import Span
-    from bus_kv.protocol.status import Health
-    from bus_kv.runtime.nats_bus import MapStore
 
 log = logging.getLogger("bus_kv.node")
 

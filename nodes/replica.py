@@ -15,19 +15,21 @@ phase 3 first.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
+from bus_kv.core.disk import Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, NotPrimary, OutcomeUnknown, Overloaded, StaleEpoch, from_body
 from bus_kv.knobs import MILLISECOND_NS, TAIL_BYTES_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
-from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges
+from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges, RangesChange
 from bus_kv.protocol.replies import CountPage, DeletedPage, GroupReply, ImportReply, ScanPage
 from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, ShardRequest
+from bus_kv.protocol.shard_map import Group, Member
 from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
 from nodes.kv.locks import held_by_another
@@ -36,16 +38,9 @@ from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
 from nodes.kv.scan import PageReader
 from nodes.kv.shard_sizes import ShardSizes
 from nodes.kv.store import Recovered, Store
+from nodes.memory import Budget
+from nodes.replication.local_log import Environment
 from nodes.replication.log import ReplicatedLog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.core.disk import Trim
-    from bus_kv.protocol.ranges import RangesChange
-    from bus_kv.protocol.shard_map import Group, Member
-    from nodes.memory import Budget
-    from nodes.replication.local_log import Environment
 
 FETCH_TRIES = 4
 """Another replica counts as fetching until it has been silent for this many retry intervals."""

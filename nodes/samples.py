@@ -7,28 +7,24 @@ estimates from a random choice of operations.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 from heapq import nlargest
 from itertools import takewhile
 from operator import add, itemgetter, sub
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import cbor2
 
-from bus_kv.core.counters import OK, SAMPLE_S, SAMPLES_KEPT
+from bus_kv.core.counters import OK, SAMPLE_S, SAMPLES_KEPT, Durations, Endpoint
+from bus_kv.core.samples import Estimates, Sample, SamplePage
 from bus_kv.errors import CODES, DataError
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.requests import HistoryRequest, ScanRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from bus_kv.core.counters import Durations, Endpoint
-    from bus_kv.core.samples import Estimates, Sample, SamplePage
-    from bus_kv.protocol.shard_map import ShardMap
-    from nodes.kv.request import Request
+from bus_kv.protocol.shard_map import ShardMap
+from nodes.kv.request import Request
 
 Name = TypeVar("Name")
 INTERVAL_NS = SAMPLE_S * SECOND_NS

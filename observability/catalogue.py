@@ -6,12 +6,11 @@ A `Reading` is (metric, value, attribute values). `make docs` lists the metrics 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-if TYPE_CHECKING:
-    from bus_kv.core.counters import Durations
+from bus_kv.core.counters import Durations
 
-    Reading: TypeAlias = tuple["Metric", float | Durations, tuple[str, ...]]
+Reading: TypeAlias = tuple["Metric", float | Durations, tuple[str, ...]]
 
 COUNTER, GAUGE, HISTOGRAM = "counter", "gauge", "histogram"
 PROCESS = "bus_kv.process"

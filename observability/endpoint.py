@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import CancelledError
 from socketserver import ThreadingMixIn
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from bus_kv.runtime.process import ProcessError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
-    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
-
-    Probe: TypeAlias = Callable[[], Coroutine[None, None, list[str]]]
-    """Runs in the event loop and returns the reasons for a failure, or none."""
+Probe: TypeAlias = Callable[[], Coroutine[None, None, list[str]]]
+"""Runs in the event loop and returns the reasons for a failure, or none."""
 
 PROBE_TIMEOUT_S = 4.0
 STOP_POLL_S = 0.1

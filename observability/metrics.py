@@ -10,27 +10,20 @@ import logging
 import os
 import threading
 import time
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+from wsgiref.types import WSGIApplication
 
-from bus_kv.core.counters import BOUNDS_S, Durations
-from bus_kv.runtime.otlp import is_otlp_enabled, resource_of
+from bus_kv.core.counters import BOUNDS_S, Dropped, Durations, Endpoint
+from bus_kv.runtime.driver import Driver
+from bus_kv.runtime.otlp import Source, is_otlp_enabled, resource_of
 from bus_kv.runtime.process import ProcessError
 from observability import catalogue as c
-from observability.catalogue import COUNTER, HISTOGRAM, PROCESS, SERVER_METRICS, prometheus_label
-from observability.endpoint import serve_http
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-    from wsgiref.types import WSGIApplication
-
-    from bus_kv.core.counters import Dropped, Endpoint
-    from bus_kv.runtime.driver import Driver
-    from bus_kv.runtime.otlp import Source
-    from observability.catalogue import Metric, Reading
-    from observability.endpoint import Probe
+from observability.catalogue import COUNTER, HISTOGRAM, PROCESS, SERVER_METRICS, Metric, Reading, prometheus_label
+from observability.endpoint import Probe, serve_http
 
 log = logging.getLogger("bus_kv.metrics")
 

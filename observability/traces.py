@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
+from bus_kv.core.machine import Span
 from bus_kv.protocol.codec import split_context
-from bus_kv.runtime.otlp import is_otlp_enabled, resource_of, span_processor
+from bus_kv.runtime.otlp import Source, is_otlp_enabled, resource_of, span_processor
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import ReadableSpan
-
-    from bus_kv.core.machine import Span
-    from bus_kv.runtime.otlp import Source
 
 
 def span_exporter(source: Source) -> Callable[[Span], None]:

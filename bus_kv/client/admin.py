@@ -10,11 +10,13 @@ import asyncio
 import secrets
 import time
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Iterable
+from typing import Any, Literal
 
-from bus_kv.client.arguments import as_bytes, as_key, as_many, check_scope
+from bus_kv.client.arguments import Text, as_bytes, as_key, as_many, check_scope
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.admin_replies import RebalancePlan
+from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import (
     CreatedKeyspace,
@@ -26,12 +28,6 @@ from bus_kv.protocol.public_map import (
 )
 from bus_kv.protocol.shard_map import STAGED_PREFIX, majority
 from bus_kv.protocol.status import PAYLOAD_REASON, ClusterStats, Health
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from bus_kv.client.arguments import Text
-    from bus_kv.protocol.batch import Sizes
 
 POLL_S = 0.1
 REPEAT_S = 60.0

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from collections.abc import Iterable
+from typing import Any, TypeAlias
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import LEFT_OUT
+from bus_kv.protocol.batch import LEFT_OUT, Condition
 from bus_kv.routing.strategies import STRATEGIES
 from bus_kv.subjects import is_id
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from bus_kv.protocol.batch import Condition
-
-    Text: TypeAlias = str | bytes
+Text: TypeAlias = str | bytes
 
 
 def as_bytes(text: Text, name: str = "a key") -> bytes:

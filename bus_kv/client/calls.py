@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX, Knobs, extra_time_ns
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
+from bus_kv.routing.atomic import Collector
 from bus_kv.routing.pending import Retried
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from bus_kv.routing.atomic import Collector
 
 ADMIN_READING_VERBS = ("check", "cut", "failovers")
 ADMIN_TIMEOUT_NS = 12 * SECOND_NS

@@ -12,13 +12,14 @@ import os
 import secrets
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, repeat
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from bus_kv.client.admin import Administration
 from bus_kv.client.arguments import (
+    Text,
     as_bytes,
     as_condition,
     as_key,
@@ -29,6 +30,7 @@ from bus_kv.client.arguments import (
     check_strategy,
     check_whole,
 )
+from bus_kv.client.calls import PendingCall
 from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.queries import (
     HISTORY,
@@ -43,8 +45,8 @@ from bus_kv.client.queries import (
 )
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
-from bus_kv.client.telemetry import ClientMetrics, call_tracer
-from bus_kv.client.transactions import KeyLocks, Transaction, read_snapshot, run_in_transaction
+from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
+from bus_kv.client.transactions import KeyLocks, Result, Transaction, read_snapshot, run_in_transaction
 from bus_kv.client.watch import Watch
 from bus_kv.errors import (
     BusKVError,
@@ -57,12 +59,12 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import SCAN_LIMIT_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import LEFT_OUT, Sizes
+from bus_kv.protocol.batch import LEFT_OUT, Condition, Sizes
 from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.replies import OperationResult
 from bus_kv.protocol.requests import Body, given
-from bus_kv.protocol.shard_map import from_public
+from bus_kv.protocol.shard_map import ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.router import shard_of
 from bus_kv.runtime.clock import Clock
@@ -70,16 +72,6 @@ from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects, is_id, keyspace_of_inbox
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
-
-    from bus_kv.client.arguments import Text
-    from bus_kv.client.calls import PendingCall
-    from bus_kv.client.telemetry import CallTracer
-    from bus_kv.client.transactions import Result
-    from bus_kv.protocol.batch import Condition
-    from bus_kv.protocol.shard_map import ShardMap
 
 log = logging.getLogger("bus_kv.client")
 

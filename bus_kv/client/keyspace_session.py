@@ -5,20 +5,16 @@ It sends the same messages as any session, but only on the subjects that end wit
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError, Forbidden
 from bus_kv.protocol.codec import decode_cbor
+from bus_kv.protocol.shard_map import Group, ShardMap
 from bus_kv.routing.peers import ANY
+from bus_kv.routing.pending import PendingBatch
 from bus_kv.routing.router import no_keyspace
 from bus_kv.subjects import in_keyspace
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from bus_kv.routing.pending import PendingBatch
 
 
 class KeyspaceSession(Session):

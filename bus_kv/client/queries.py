@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
-from bus_kv.client.arguments import as_bytes, check_kind, check_scope
+from bus_kv.client.arguments import Text, as_bytes, check_kind, check_scope
+from bus_kv.client.results import Receipt
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, OutcomeUnknown, SqlFailed
 from bus_kv.protocol import replies
 from bus_kv.protocol.requests import given
 from bus_kv.protocol.verbs import OPERATIONS
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from bus_kv.client.arguments import Text
-    from bus_kv.client.results import Receipt
 
 SendVerb: TypeAlias = Callable[..., Awaitable[Any]]
 """`Client.call`, or a function like it."""

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections import namedtuple
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from bus_kv.errors import ErrorBody, from_body
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.replies import HistoryItem, OperationResult, ScanItem
+from bus_kv.protocol.batch import Version
+from bus_kv.protocol.replies import HistoryItem, OperationResult, ScanItem
 
 
 class StatusClient(Protocol):

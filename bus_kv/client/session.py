@@ -5,9 +5,10 @@ A put or get uses only the first section. The others track the shard map, send c
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import repeat
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.client import unfinished
 from bus_kv.client.calls import NoCoordinator, PendingCall
@@ -22,18 +23,14 @@ from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.public_map import PublicMap
+from bus_kv.protocol.replies import BatchResults, OperationOutcome
 from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
 from bus_kv.routing.router import UNREADABLE, Router, too_large
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from bus_kv.protocol.replies import BatchResults, OperationOutcome
-    from bus_kv.subjects import Subjects
+from bus_kv.subjects import Subjects
 
 TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
 OUTSTANDING_MAX = 200_000

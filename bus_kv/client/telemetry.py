@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -15,14 +16,12 @@ from urllib.parse import urlsplit
 import bus_kv
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.verbs import OTHER_VERB, VERBS
+from bus_kv.runtime.clock import Clock
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Mapping
 
     from opentelemetry.trace import Span
-
-    from bus_kv.runtime.clock import Clock
 
 
 def call_tracer(server: str) -> CallTracer | None:

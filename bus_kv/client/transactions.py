@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Protocol, Self, TypeVar
+from typing import Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
-from bus_kv.client.arguments import as_bytes, as_condition, as_key, as_many, check_scope, check_whole
+from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, as_many, check_scope, check_whole
 from bus_kv.client.queries import PIECE, TXN
 from bus_kv.client.results import Entry
 from bus_kv.errors import (
@@ -27,14 +28,8 @@ from bus_kv.errors import (
     ValueTooLarge,
 )
 from bus_kv.knobs import TTL_MS_MAX
-from bus_kv.protocol.batch import LEFT_OUT, check_values
+from bus_kv.protocol.batch import LEFT_OUT, Condition, Sizes, check_values
 from bus_kv.protocol.requests import Body, CheckedTxn, given
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
-
-    from bus_kv.client.arguments import Text
-    from bus_kv.protocol.batch import Condition, Sizes
 
 Result = TypeVar("Result")
 

@@ -8,27 +8,22 @@ ABORT, the write has therefore either taken effect or never will.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from bus_kv.errors import BusKVError, Internal, from_body
-from bus_kv.protocol.batch import ABORT, CHECK, GET, Batch, split_batch
+from bus_kv.protocol.batch import ABORT, CHECK, GET, Batch, Sizes, split_batch
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.requests import DataRequest, ScanRequest
+from bus_kv.protocol.replies import OperationOutcome
+from bus_kv.protocol.requests import DataRequest, RequestId, ScanRequest
+from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.protocol.transactions import home_of
 from bus_kv.protocol.verbs import parse_request
 from bus_kv.routing.atomic import Collector
 from bus_kv.routing.pending import PendingBatch
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from bus_kv.protocol.batch import Sizes
-    from bus_kv.protocol.replies import OperationOutcome
-    from bus_kv.protocol.requests import RequestId
-    from bus_kv.protocol.shard_map import Keyspace
 
 KeyRef: TypeAlias = tuple[str, bytes | None]
 """A keyspace and a key. None stands for every key of the keyspace."""

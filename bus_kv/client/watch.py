@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from zlib import crc32
 
+from bus_kv.client.queries import SendVerb
 from bus_kv.errors import BusKVError, CursorTooOld
+from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.messages.watch import ChangesReply
 from bus_kv.protocol.requests import Body
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.shard_map import NodeState, ShardMap
 from bus_kv.protocol.watch import Cursor
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Generator
-
-    from bus_kv.client.queries import SendVerb
-    from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.shard_map import ShardMap
 
 WAIT_MS = 8000
 """Time that one poll waits for a change. It delays the detection of a hung node that the map still shows as up."""

@@ -5,13 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Warn
+from bus_kv.errors import BusKVError
 from bus_kv.knobs import SECOND_NS
-
-if TYPE_CHECKING:
-    from bus_kv.errors import BusKVError
 
 BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the histogram's buckets. An additional last bucket is unbounded."""

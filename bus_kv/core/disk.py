@@ -6,21 +6,19 @@ Most are a `DiskQuery`, which declares its result. Results with many rows have p
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec import Struct
 
+from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.messages.snapshot import ChunkCursor
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
+from bus_kv.protocol.sql import Scan
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from bus_kv.protocol.imports import Import
-    from bus_kv.protocol.logged import LoggedBatch
-    from bus_kv.protocol.messages.snapshot import ChunkCursor
-    from bus_kv.protocol.sql import Scan
 
 Record: TypeAlias = tuple[bytes, int, int, int | None]
 """(value, epoch, seq, expires_at). `expires_at` is a log time in milliseconds."""

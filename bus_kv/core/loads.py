@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, Run
-    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, Run
+from bus_kv.protocol.shard_map import Group, Shard, ShardMap
 
 MEASURED_SHARE = 0.4
 """The fraction of the window that must be measured before a rate is reported."""

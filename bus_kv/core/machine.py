@@ -12,20 +12,17 @@ share the next one: this is group commit.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
 from bus_kv.core.disk import Answered, Append, DiskQuery, Feed, Trim
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.protocol.codec import TraceContext
+from bus_kv.protocol.sql import Condition
 from bus_kv.protocol.verbs import OPERATIONS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from bus_kv.protocol.codec import TraceContext
-    from bus_kv.protocol.sql import Condition
 
 CHANGES_MAX = 8
 """The process logs this many changes per turn, and counts the rest."""

@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
-from bus_kv.core.machine import SendRequest
+from bus_kv.core.machine import Effect, Responded, SendRequest
 from bus_kv.core.timers import Timers
-from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.messages.base import FetchPiece, Large, Piece, Refused, decode, encode, replies_to
+from bus_kv.errors import BusKVError, MalformedRequest
+from bus_kv.protocol.messages.base import (
+    FetchPiece,
+    Large,
+    NodeRequest,
+    Piece,
+    R,
+    Refused,
+    Reply,
+    decode,
+    encode,
+    replies_to,
+)
+from bus_kv.subjects import Subjects
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Protocol
 
-    from bus_kv.core.machine import Effect, Responded
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.messages.base import NodeRequest, R, Reply
-    from bus_kv.subjects import Subjects
+class Server(Protocol):
+    now_ns: int
 
-    class Server(Protocol):
-        now_ns: int
-
-        def next_correlation(self) -> int: ...
-        def add_effect(self, effect: Effect, /) -> None: ...
-        def drop(self, kind: str, error: BusKVError, /) -> None: ...
-        def on_unreachable(self, node: str, /) -> None:
-            """NATS has reported that nobody listens on the inbox of this node."""
+    def next_correlation(self) -> int: ...
+    def add_effect(self, effect: Effect, /) -> None: ...
+    def drop(self, kind: str, error: BusKVError, /) -> None: ...
+    def on_unreachable(self, node: str, /) -> None:
+        """NATS has reported that nobody listens on the inbox of this node."""
 
 
 NO_ANSWER = Refused("it does not answer")

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping
 
-from bus_kv.protocol.messages.events import FORCED, ClusterOperation
+from bus_kv.protocol.messages.events import (
+    FORCED,
+    ClusterOperation,
+    OperationKind,
+    OperationRecord,
+    Timeline,
+    TimelineStep,
+)
+from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
+from bus_kv.protocol.status import GroupStats
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from bus_kv.protocol.messages.events import OperationKind, OperationRecord, Timeline, TimelineStep
-    from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
-    from bus_kv.protocol.status import GroupStats
-
-    Progress = Mapping[tuple[str, str], float | None]
-    """(group, node) -> `fraction_copied` of that replica."""
+Progress = Mapping[tuple[str, str], float | None]
+"""(group, node) -> `fraction_copied` of that replica."""
 
 SHARDS_PHASES = ("waiting", "handing over", "copying", "arriving")
 """The phases of a move of shards. The last two occur only in a carrier."""

@@ -5,14 +5,11 @@ Span ids derive from the machine's secret, so a run is reproducible and differen
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Span
 from bus_kv.protocol.codec import split_context
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 LINKS_MAX = 128
 """Links per span, as in OpenTelemetry's SDK."""

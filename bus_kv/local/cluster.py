@@ -10,10 +10,11 @@ import secrets
 import signal
 import tempfile
 import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from bus_kv.client.admin import announced, replicated, why_not_ready
 from bus_kv.client.arguments import check_kind
@@ -32,9 +33,6 @@ from bus_kv.runtime.extra import missing_extra
 from bus_kv.runtime.memory import default_memory_mb
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import is_id
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 COORDINATOR = "c1"
 CONSOLE = "console"

@@ -9,14 +9,12 @@ import signal
 import site
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import bus_kv
 from bus_kv.local import guard
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _STOP_DEADLINE_S = 15.0
 """Shutdown timeout, longer than a node needs to finish its requests."""

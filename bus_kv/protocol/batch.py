@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import repeat
 from operator import lt
-from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
+from typing import Any, Final, NotRequired, TypeAlias, TypedDict
 from zlib import crc32
 
 from msgspec import Struct
@@ -27,9 +28,6 @@ from bus_kv import knobs
 from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.commands import COMMANDS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 GET, PUT, DELETE, EXPIRE, DELETE_PREFIX = 0, 1, 2, 3, 4
 """Kinds of operation; commands.py adds more. Only primaries write EXPIRE and DELETE_PREFIX. A pair of DELETE_PREFIX

@@ -13,17 +13,15 @@ from __future__ import annotations
 import base64
 import io
 import re
+from collections.abc import Mapping, Sequence
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeAlias, TypeVar
+from typing import Annotated, Any, NoReturn, TypeAlias, TypeVar
 
 import cbor2
 import msgspec
 from msgspec import Meta
 
 from bus_kv.errors import MalformedRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 BYTE_FIELDS = frozenset({"key", "value", "start", "end", "prefix"})
 """Names whose values are bytes."""

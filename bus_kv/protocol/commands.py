@@ -8,13 +8,11 @@ To add a command, add a row to `COMMANDS` and one to `VERBS` in verbs.py.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from bus_kv.errors import PreconditionFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 TOUCH, INCR = 5, 6
 """Kinds of operation (see batch.py). The log stores these numbers, so they never change."""

@@ -10,14 +10,9 @@ not fall when a group loses members. Kafka's `min.insync.replicas` is the same i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-from bus_kv.protocol.shard_map import NodeState, majority
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from bus_kv.protocol.shard_map import Group, ShardMap
+from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, majority
 
 WRITE_QUORUM_FORMAT = 2
 """The first format in which W can exceed a majority of the members."""

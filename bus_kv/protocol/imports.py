@@ -6,7 +6,7 @@ their size and their compressed Arrow buffers. Arrow's IPC format would not let 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -14,11 +14,8 @@ from msgspec import DecodeError, msgpack
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import KEY_BYTES_MAX
-from bus_kv.protocol.batch import EXPIRES_AT_MAX
+from bus_kv.protocol.batch import EXPIRES_AT_MAX, Sizes
 from bus_kv.protocol.ranges import HASH_BYTES
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.batch import Sizes
 
 ROW_BYTES = 16
 """Size of a row without its key and value."""

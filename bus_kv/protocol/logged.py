@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import APPLIED, TXN_STEP, Batch, check_logged, decode_batch
@@ -11,9 +12,6 @@ from bus_kv.protocol.codec import Difference, TraceContext, shaped
 from bus_kv.protocol.commands import RETURNS_VALUE
 from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
 from bus_kv.protocol.transactions import check_steps
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _NOT_APPLIED = bytes(b for b in range(256) if b not in APPLIED)
 

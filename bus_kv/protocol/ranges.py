@@ -8,15 +8,13 @@ only tokens and treat them as keys.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Count, Text, shaped
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 PREFIX_BYTES = 4
 HASH_BYTES = 8

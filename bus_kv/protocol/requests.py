@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict, Unpack
+from typing import Any, TypeAlias, TypedDict, Unpack
 
 from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
@@ -12,9 +13,6 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.watch import ChangesRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 RequestId: TypeAlias = tuple[str, int]
 """(client, number)."""

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import base64
 from bisect import bisect_right
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
@@ -27,10 +28,6 @@ from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_docume
 from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
 from bus_kv.protocol.settings import Settings
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-
 
 T = TypeVar("T")
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.batch import ABORT, CHECK, DECIDE, GET, TXN_STEP, decode_batch, digests
+from bus_kv.protocol.batch import ABORT, CHECK, DECIDE, GET, TXN_STEP, Batch, Traces, decode_batch, digests
 from bus_kv.protocol.codec import (
     Count,
     Id,
@@ -19,15 +20,9 @@ from bus_kv.protocol.codec import (
     encode_cbor,
     shaped,
 )
-from bus_kv.protocol.ranges import position_of
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from bus_kv.protocol.batch import Batch, Traces
-    from bus_kv.protocol.ranges import Ranges
-    from bus_kv.protocol.requests import DataRequest
-    from bus_kv.protocol.shard_map import Keyspace
+from bus_kv.protocol.ranges import Ranges, position_of
+from bus_kv.protocol.requests import DataRequest
+from bus_kv.protocol.shard_map import Keyspace
 
 TxnId: TypeAlias = tuple[str, RequestNumber]
 """The request_id: (client, number)."""

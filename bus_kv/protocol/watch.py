@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import base64
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple, TypeAlias
+from typing import Annotated, ClassVar, NamedTuple, TypeAlias
 from zlib import crc32
 
 from msgspec import DecodeError, Meta, msgpack
@@ -18,9 +19,6 @@ from msgspec import DecodeError, Meta, msgpack
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Count, Id, Position
 from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, position_of, token_range
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 Point: TypeAlias = tuple[Count, Count, Count]
 """(epoch, seq, map version of the group's ranges). The third number reveals a range that was deleted and recreated."""

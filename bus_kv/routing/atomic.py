@@ -7,28 +7,23 @@ nodes/gateway/DESIGN.md, "Transactions".
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from itertools import repeat
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from bus_kv import knobs
 from bus_kv.errors import BusKVError, Conflict, PreconditionFailed, ValueTooLarge, WrongShard, from_body
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch
-from bus_kv.protocol.replies import result_of
+from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch, BatchReply
+from bus_kv.protocol.replies import BatchResults, OperationOutcome, result_of
+from bus_kv.protocol.requests import DataRequest, RequestId
 from bus_kv.protocol.transactions import fingerprint, home_of, written
 from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.router import Router
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.batch import BatchReply
-    from bus_kv.protocol.replies import BatchResults, OperationOutcome
-    from bus_kv.protocol.requests import DataRequest, RequestId
-    from bus_kv.routing.router import Router
-
-    OnDone: TypeAlias = Callable[[BatchResults | BusKVError], None]
-    OnResults: TypeAlias = Callable[[list[OperationOutcome]], None]
+OnDone: TypeAlias = Callable[[BatchResults | BusKVError], None]
+OnResults: TypeAlias = Callable[[list[OperationOutcome]], None]
 
 FIRST_INDEX = 2
 """Index of the client's first operation in an atomic batch. Lower indexes are reserved for the decision."""

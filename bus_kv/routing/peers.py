@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.shard_map import Node, NodeState
 from bus_kv.routing.strategies import STRATEGIES, Candidate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 AVOID_NS = SECOND_NS
 ANY = ""

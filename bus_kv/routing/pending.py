@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -13,12 +14,8 @@ from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Traces, Version, select_sparse, select_traces
+from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.shard_map import ShardMap, ShardState
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.protocol.replies import GroupReply
 
 LATE_NS_MIN = 5 * MILLISECOND_NS
 """A reply is late when it takes longer than this and twice the lane's average."""

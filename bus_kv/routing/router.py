@@ -13,7 +13,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Any, TypeAlias
+from collections.abc import Sequence
+from typing import Any, TypeAlias
 from weakref import WeakValueDictionary
 
 from bus_kv.core.timers import NEVER_NS, Timers
@@ -29,9 +30,9 @@ from bus_kv.errors import (
     WrongShard,
     from_body,
 )
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
 from bus_kv.protocol.messages.events import SuspectEvent
@@ -39,13 +40,7 @@ from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
 from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.batch import Sizes
-    from bus_kv.subjects import Subjects
+from bus_kv.subjects import Subjects
 
 Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
 """A batch reply with its results, the reply to a query, or an error."""

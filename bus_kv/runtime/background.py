@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import wraps
 from inspect import iscoroutine, signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from queue import SimpleQueue
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from bus_kv.errors import ClientClosed, OutcomeUnknown
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-    from contextlib import AbstractAsyncContextManager
-    from queue import SimpleQueue
-
-    Call = Callable[[], object]
+Call = Callable[[], object]
 
 P = ParamSpec("P")
 T = TypeVar("T")

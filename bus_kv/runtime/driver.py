@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Protocol
 
-from bus_kv.core.disk import DiscardedRead, Failed, LogRead, Trim
+from bus_kv.core.disk import Append, DiscardedRead, Failed, LogRead, StateEffect, Trim
 from bus_kv.core.machine import (
     CALLS,
     PLAIN,
     REQUESTS,
     WEIGHT,
     Calls,
+    Event,
     Halt,
     Inbox,
+    Machine,
     Note,
     Publish,
     ReadFailovers,
@@ -38,16 +41,9 @@ from bus_kv.core.machine import (
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
-from bus_kv.runtime.nats_bus import BusError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Sequence
-
-    from bus_kv.core.disk import Append, StateEffect
-    from bus_kv.core.machine import Event, Machine
-    from bus_kv.runtime.clock import Clock
-    from bus_kv.runtime.frames import Messages
-    from bus_kv.runtime.nats_bus import MapStore, NatsBus, Subscription
+from bus_kv.runtime.clock import Clock
+from bus_kv.runtime.frames import Messages
+from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus, Subscription
 
 log = logging.getLogger("bus_kv")
 

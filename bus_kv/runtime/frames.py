@@ -6,12 +6,10 @@ So a message costs no object and no function call.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Generic, Protocol, TypeVar
 
 from msgspec import Struct
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 STATUS = "Status"
 """The name under which `parse_headers` returns the code of a status message, such as "503" for "no responders"."""

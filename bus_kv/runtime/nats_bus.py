@@ -15,13 +15,15 @@ import json
 import logging
 import secrets
 import ssl
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, takewhile
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from nats.errors import Error as NatsError
 from nats.errors import SecureConnWantedError
+from nats.js import JetStreamContext
 from nats.js.api import DiscardPolicy, Header, StorageType, StreamConfig
 from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 
@@ -31,16 +33,10 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.runtime.clock import uptime_ns
+from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.frames import STATUS, Messages, Splitter, frame, frames, header_block
 from bus_kv.runtime.nats_client import NatsClient
 from bus_kv.runtime.rights import Rights
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-
-    from nats.js import JetStreamContext
-
-    from bus_kv.runtime.connection import ConnectOptions
 
 log = logging.getLogger("bus_kv.bus")
 

@@ -9,17 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nats.aio.client import Client
 from nats.errors import SecureConnWantedError, StaleConnectionError
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.runtime.clock import uptime_ns
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 log = logging.getLogger("bus_kv.bus")
 

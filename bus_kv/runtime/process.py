@@ -10,23 +10,19 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from time import perf_counter_ns
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.errors import Forbidden
 from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.format import UnusableFormat, check_document
 from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions, server_option
-from bus_kv.runtime.nats_bus import BusError, BusUnreachable
+from bus_kv.runtime.driver import Driver
+from bus_kv.runtime.nats_bus import BusError, BusUnreachable, MapStore
 from bus_kv.subjects import is_id
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping
-
-    from bus_kv.runtime.driver import Driver
-    from bus_kv.runtime.nats_bus import MapStore
 
 log = logging.getLogger("bus_kv.process")
 

@@ -5,6 +5,7 @@ nats-py's `micro` is not used because it runs handlers sequentially and its `sto
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -15,8 +16,6 @@ from bus_kv.protocol.codec import encode_json
 from bus_kv.subjects import QUEUE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from bus_kv.runtime.nats_bus import NatsBus, NatsMessage
 
 

@@ -14,28 +14,25 @@ import json
 import sys
 import unicodedata
 from bisect import bisect_left
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from math import inf
 from time import perf_counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import bus_kv
 from bus_kv.client.admin import POLL_S
+from bus_kv.client.client import Client
 from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.local.nats_program import get_nats_server
+from bus_kv.protocol.public_map import PublicGroup, PublicShard
 from bus_kv.tools.bench.workloads import in_chunks
 from bus_kv.tools.cli.command import CommandFailed, in_thread, run, stop_on_sigterm
 from bus_kv.tools.cli.output import Output, print_table
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
-
-    from bus_kv.client.client import Client
-    from bus_kv.protocol.public_map import PublicGroup, PublicShard
 
 EMOTICONS = range(0x1F600, 0x1F650)
 _TASKS = 256

@@ -6,7 +6,8 @@ nodes/groups/cut.py is their side. A cut is tried once and stores nothing. If it
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Callable
+from typing import TypeAlias
 
 from bus_kv.core.node_calls import NO_ANSWER
 from bus_kv.core.timers import NEVER_NS
@@ -17,16 +18,11 @@ from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
 from bus_kv.protocol.ranges import token_range
-from bus_kv.protocol.shard_map import GroupState
+from bus_kv.protocol.shard_map import GroupState, ShardMap
 from bus_kv.protocol.watch import BEGINNING, Cursor, Segment, scope_of
+from coordinator.view import ClusterView
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.shard_map import ShardMap
-    from coordinator.view import ClusterView
-
-    Result: TypeAlias = TakenCut | BusKVError
+Result: TypeAlias = TakenCut | BusKVError
 
 FIRST_FORMAT = 2
 """Nodes that know this format can pause, whichever format the cluster writes."""

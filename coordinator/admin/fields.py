@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
+from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, KeyspaceSettings
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.ranges import HASH_BYTES
-from bus_kv.protocol.shard_map import majority
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, KeyspaceSettings
-    from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap
+from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap, majority
 
 
 def named_shard(id: str, map: ShardMap) -> Shard:

@@ -7,11 +7,12 @@ operation with the same start times.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nlargest
 from itertools import pairwise
-from typing import TYPE_CHECKING, get_args
+from typing import get_args
 
 from msgspec.structs import asdict, astuple, replace
 
@@ -24,26 +25,33 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages.events import (
     FORCED,
+    ClusterOperation,
     EventKind,
+    OperationKind,
     OperationRecord,
+    OperationState,
     Suspected,
     Timeline,
+    TimelineState,
     TimelineStep,
     failover_event,
 )
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, changed_records, public_group, public_node
+from bus_kv.protocol.shard_map import (
+    Group,
+    GroupState,
+    NodeState,
+    ShardMap,
+    ShardState,
+    changed_records,
+    public_group,
+    public_node,
+)
 from bus_kv.subjects import is_id
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from bus_kv.protocol.messages.events import ClusterOperation, OperationKind, OperationState, TimelineState
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.context import CoordinatorContext
-    from coordinator.groups.detector import Outage, Suspicion
-    from coordinator.groups.failover import Attempt
-    from coordinator.view import ClusterView
+from coordinator.context import CoordinatorContext
+from coordinator.groups.detector import Outage, Suspicion
+from coordinator.groups.failover import Attempt
+from coordinator.view import ClusterView
 
 KINDS: tuple[EventKind, ...] = get_args(EventKind)
 TRACED = ("merge", "move", "shards", "split")

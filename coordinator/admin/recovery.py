@@ -7,16 +7,18 @@ replica. That is never automatic, because only a person knows that a disk is los
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec import UNSET
 
 from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.admin import RecoverRequest
 from bus_kv.protocol.admin_replies import (
     LogEnd,
     RecoveredGroup,
@@ -29,21 +31,13 @@ from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages.base import Ask, Refused, bind, checked_group
 from bus_kv.protocol.messages.failover import Copies, ListCopies, Remember, Remembered
-from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
-from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Shard, ShardState, from_document
+from bus_kv.protocol.ranges import PREFIX_BYTES, HandOver, Ranges, keyspace_in, token_range
+from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, from_document
+from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import Roles, is_stopped, next_epoch, reconfigured, with_record
 from coordinator.shards.layout import next_name
 from coordinator.shards.ranges import confirmation_of, without_records
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.admin import RecoverRequest
-    from bus_kv.protocol.ranges import HandOver
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.context import CoordinatorContext
-    from coordinator.view import ClusterView, Confirmed
-
+from coordinator.view import ClusterView, Confirmed
 
 VERSIONS_SKIPPED = EPOCHS_SKIPPED = 1000
 """Versions and epochs that a restored map skips, because the store may have lost some that no node has seen."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Publish
 from bus_kv.errors import PreconditionFailed
@@ -11,12 +10,9 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.admin_replies import ProcessRelease, UpgradeStatus
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat
-from bus_kv.protocol.shard_map import NodeState
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.shard_map import ShardMap
-    from coordinator.context import CoordinatorContext
-    from coordinator.view import ClusterView
+from bus_kv.protocol.shard_map import NodeState, ShardMap
+from coordinator.context import CoordinatorContext
+from coordinator.view import ClusterView
 
 LISTEN_NS = 5 * SECOND_NS // 2
 """A new coordinator has heard from all others after this time. Each sends a heartbeat at least once a second."""

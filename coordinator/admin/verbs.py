@@ -8,9 +8,10 @@ until the change is in effect, and then the reply.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from msgspec import UNSET, Struct, structs
 
@@ -26,7 +27,7 @@ from bus_kv.errors import (
     ShardUnknown,
     UnknownVerb,
 )
-from bus_kv.knobs import SECOND_NS
+from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import admin
 from bus_kv.protocol.admin_replies import SplitShards, StoreCheck
 from bus_kv.protocol.batch import check_keys
@@ -38,10 +39,14 @@ from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import (
     STAGED_PREFIX,
+    Group,
     GroupState,
     Keyspace,
     NodeState,
+    Shard,
+    ShardMap,
     ShardState,
+    Staging,
     majority,
     public_group,
     settings_of,
@@ -59,6 +64,7 @@ from coordinator.admin.fields import (
     named_shard,
     range_of,
 )
+from coordinator.admin.operations import Operations
 from coordinator.admin.recovery import Recovery
 from coordinator.admin.upgrade import has_heard_all, upgrade_status, with_newest_format
 from coordinator.balance.balancer import rebalance_plan
@@ -78,18 +84,11 @@ from coordinator.shards.layout import (
     without_node,
 )
 from coordinator.shards.staging import revealed_as, staging_of, with_reveal, with_staged
+from coordinator.view import Change, ClusterView
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Group, Shard, ShardMap, Staging
-    from coordinator.admin.operations import Operations
-    from coordinator.view import Change, ClusterView
-
-    Result: TypeAlias = Struct | Mapping[str, object] | BusKVError
-    Respond: TypeAlias = Callable[[Mapping[str, object] | BusKVError], None]
-    Check: TypeAlias = Callable[[ShardMap], Result | None]
+Result: TypeAlias = Struct | Mapping[str, object] | BusKVError
+Respond: TypeAlias = Callable[[Mapping[str, object] | BusKVError], None]
+Check: TypeAlias = Callable[[ShardMap], Result | None]
 
 WAIT_NS = 10 * SECOND_NS
 PENDING_MAX = 256

@@ -6,24 +6,27 @@ steps are recorded in the map as targets, so they survive a change of coordinato
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from copy import deepcopy
 from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 from bus_kv.core.loads import Loads, MeasuredLoad
 from bus_kv.errors import ShardUnavailable
+from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from bus_kv.protocol.shard_map import GroupState, Member, NodeState, Shard, ShardState, settings_of
+from bus_kv.protocol.settings import Settings
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState, settings_of
 from coordinator.balance.nodes import (
     AwaitSizes,
     Lead,
     MoveReplica,
     MoveShards,
     Split,
+    Step,
     drain,
     even_node_bytes,
     even_node_load,
@@ -57,16 +60,7 @@ from coordinator.groups.roles import (
 )
 from coordinator.shards.layout import is_inside, next_name, with_merge, with_split
 from coordinator.shards.ranges import with_shards
-from coordinator.view import Delays
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.settings import Settings
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.balance.nodes import Step
-    from coordinator.view import ClusterView
+from coordinator.view import ClusterView, Delays
 
 DUTIES = (drain, other_factor)
 """Planners for operator requests. They run even if the cluster is not at rest or `auto_balance` is off."""

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-from bus_kv.protocol.shard_map import GroupState, NodeState
+from bus_kv.protocol.shard_map import Group, GroupState, Node, NodeState, ShardMap
 from coordinator.groups.roles import (
     MOVES_MAX,
     can_take,
@@ -21,16 +22,11 @@ from coordinator.groups.roles import (
     sharing_a_zone,
     zones_of,
 )
+from coordinator.view import ClusterView
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from bus_kv.protocol.shard_map import Group, Node, ShardMap
-    from coordinator.view import ClusterView
-
-    Swap: TypeAlias = tuple[str, str, str]
-    """(group, source node, target node)."""
-    CanMove: TypeAlias = Callable[[str, str, str], bool]
+Swap: TypeAlias = tuple[str, str, str]
+"""(group, source node, target node)."""
+CanMove: TypeAlias = Callable[[str, str, str], bool]
 
 UNEVEN = 1.3
 """The ratio above which two nodes or groups count as uneven."""

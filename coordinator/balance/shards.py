@@ -7,9 +7,9 @@ narrows the gap between two groups, so shards do not move back and forth.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil, gcd
-from typing import TYPE_CHECKING
 
 from bus_kv.protocol.admin import (
     AdminRequest,
@@ -19,16 +19,10 @@ from bus_kv.protocol.admin import (
     MergeRequest,
     MoveRequest,
 )
-from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
-from coordinator.balance.nodes import GAIN_MIN, UNEVEN, AwaitSizes, MoveShards, Split, is_uneven
+from bus_kv.protocol.shard_map import Group, GroupState, NodeState, Shard, ShardMap, ShardState
+from coordinator.balance.nodes import GAIN_MIN, UNEVEN, AwaitSizes, MoveShards, Split, Step, is_uneven
 from coordinator.groups.roles import busy_groups, by_factor, can_take, nodes_of, unused_ids
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
-    from coordinator.balance.nodes import Step
-    from coordinator.view import ClusterView
+from coordinator.view import ClusterView
 
 CPU_BUSY = 0.8
 """CPU use, in cores, from which a primary's load justifies another group. Requests can use only one core."""

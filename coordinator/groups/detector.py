@@ -9,26 +9,20 @@ Safety does not depend on the detector. A node that is wrongly declared down onl
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.format import can_use
 from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
-from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE, decode_heartbeat
+from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE, Heartbeat, Run, decode_heartbeat
+from bus_kv.protocol.settings import Settings
+from bus_kv.protocol.shard_map import ShardMap
+from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import new_epochs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
-    from bus_kv.protocol.settings import Settings
-    from bus_kv.protocol.shard_map import ShardMap
-    from coordinator.context import CoordinatorContext
 
 PROBE_TIMEOUT_NS = 150 * MILLISECOND_NS
 """The last probe gets twice this time. After "no responders" the next probe follows sooner."""

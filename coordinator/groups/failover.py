@@ -16,16 +16,19 @@ invariants R1–R13 and I1–I7 are in docs/invariants.md.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Publish
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
+from bus_kv.protocol.codec import Position
 from bus_kv.protocol.floor import floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages.base import Refused, bind, encode
 from bus_kv.protocol.messages.failover import Activate, Open, Opened, Seal, Sealed
-from bus_kv.protocol.shard_map import GroupState, Member, NodeState
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
+from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import (
+    Members,
     Roles,
     awaits_shards,
     drop_surplus_learners,
@@ -42,16 +45,7 @@ from coordinator.groups.roles import (
     take_back,
     transfer,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.codec import Position
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.context import CoordinatorContext
-    from coordinator.groups.roles import Members
-    from coordinator.view import ClusterView
+from coordinator.view import ClusterView
 
 ATTEMPT_TIMEOUT_NS_MAX = 3600 * SECOND_NS
 """Upper bound of the timeout. It is long because the map lists every attempt until one succeeds."""

@@ -6,22 +6,17 @@ All functions are pure and break ties by id. `failover.next_roles` decides which
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
-from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, majority
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from bus_kv.protocol.messages.heartbeat import ReplicaReport
-    from bus_kv.protocol.shard_map import Node, Shard, ShardMap
-    from coordinator.view import ClusterView, HandOverProgress
+from bus_kv.protocol.messages.heartbeat import ReplicaReport
+from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, Shard, ShardMap, majority
+from coordinator.view import ClusterView, HandOverProgress
 
 Members = tuple[Member, ...]
 

@@ -7,9 +7,10 @@ members and whose replicas then move to the target's nodes.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import PreconditionFailed, ShardUnavailable, ShardUnknown
@@ -17,7 +18,7 @@ from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import AwaitPart, PartStored, RangesChanged
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver
 from bus_kv.protocol.settings import GROUPS_MAX
-from bus_kv.protocol.shard_map import GroupState, Member, NodeState, ShardState
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState
 from coordinator.groups.roles import (
     MOVES_MAX,
     Roles,
@@ -34,14 +35,7 @@ from coordinator.groups.roles import (
 )
 from coordinator.shards.layout import with_merge
 from coordinator.shards.ranges import AT_REST, REFUSAL_RETRY_NS, awaits_logs, order_of, with_shards
-from coordinator.view import HandOverProgress, hand_over_key, is_epoch_above
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
-    from coordinator.view import ClusterView
-
+from coordinator.view import ClusterView, HandOverProgress, hand_over_key, is_epoch_above
 
 # ---- set the target group ----
 

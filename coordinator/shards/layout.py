@@ -7,28 +7,33 @@ only recorded here (H1); ranges.py has the logs execute them. Splits and merges 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count, islice, pairwise
-from typing import TYPE_CHECKING
 from zlib import crc32
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
+from bus_kv.knobs import Knobs
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
-from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import CountKeys, KeyCount
 from bus_kv.protocol.settings import GROUPS_MAX
-from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, Shard, ShardState, settings_of
+from bus_kv.protocol.shard_map import (
+    DeletedRange,
+    Group,
+    Keyspace,
+    Member,
+    Node,
+    NodeState,
+    Shard,
+    ShardMap,
+    ShardState,
+    settings_of,
+)
 from coordinator.groups.roles import Roles, fittest, is_stopped, preference, replica_counts, unused_ids, with_group
 from coordinator.shards.ranges import AT_REST, awaits_logs, with_shards, without_records
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages.base import Ask
-    from bus_kv.protocol.shard_map import DeletedRange, Group, Node, ShardMap
-    from coordinator.view import ClusterView
+from coordinator.view import ClusterView
 
 SHARD_CHARS_MAX = 64
 """Leaves room for the number in a shard id, `<keyspace>-<number>`."""

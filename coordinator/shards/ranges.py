@@ -6,8 +6,9 @@ once that is committed (H2). The shard then becomes OK or leaves the map (H6). F
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
@@ -20,23 +21,17 @@ from bus_kv.protocol.ranges import (
     NO_HAND_OVER,
     NO_TOKENS,
     PREFIX_BYTES,
+    HandOver,
     Ranges,
     RangesChange,
     keyspace_in,
     prefix_of,
     token_range,
 )
-from bus_kv.protocol.shard_map import DeletedRange, GroupState, ShardState
+from bus_kv.protocol.shard_map import DeletedRange, Group, GroupState, Shard, ShardMap, ShardState
+from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import busy_groups, with_record
-from coordinator.view import Confirmed
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from bus_kv.protocol.ranges import HandOver
-    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
-    from coordinator.context import CoordinatorContext
-    from coordinator.view import ClusterView
+from coordinator.view import ClusterView, Confirmed
 
 REFUSAL_RETRY_NS = 50 * MILLISECOND_NS
 """Delay before a refused order is resent. The primary may not have received the map yet."""

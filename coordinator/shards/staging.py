@@ -7,25 +7,19 @@ steps follow from the map (`with_reveal_steps`), so any coordinator can continue
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, PreconditionFailed
 from bus_kv.protocol.admin import ABOVE_EPOCH_MAX, StageKeyspaceRequest
 from bus_kv.protocol.format import require_format
 from bus_kv.protocol.ranges import Ranges, token_range
-from bus_kv.protocol.shard_map import STAGED_PREFIX, STAGING_FORMAT, ShardState, Staging
-from coordinator.shards.layout import check_running, with_keyspace
+from bus_kv.protocol.shard_map import STAGED_PREFIX, STAGING_FORMAT, Shard, ShardMap, ShardState, Staging
+from coordinator.shards.layout import NewKeyspace, check_running, with_keyspace
 from coordinator.shards.ranges import AT_REST, awaits_logs, confirmation_of, with_shards
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.shard_map import Shard, ShardMap
-    from coordinator.shards.layout import NewKeyspace
-    from coordinator.view import ClusterView
-
+from coordinator.view import ClusterView
 
 # ---- stage ----
 

@@ -5,23 +5,20 @@ Each step runs over a whole column in C. A column is valid or not as a whole; `p
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import repeat
 from operator import attrgetter
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, MsgspecError, Struct, UnsetType, convert, defstruct, json
 
 from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.verbs import OPERATIONS, VERBS
 from bus_kv.routing.pending import Columns
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from bus_kv.protocol.batch import Batch, BatchReply
 
 NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
 

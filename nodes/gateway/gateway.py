@@ -7,40 +7,33 @@ replica does not go over the bus.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress, filterfalse, groupby
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.core.counters import OK
-from bus_kv.core.machine import PLAIN, Publish, Received, Replies, SendRequest
+from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRequest
 from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, ShardUnavailable, WrongShard
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, codec_of, context_in
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
-from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
-from bus_kv.protocol.shard_map import STAGING_FORMAT
+from bus_kv.protocol.requests import DataRequest, ScanRequest, ShardRequest, locate
+from bus_kv.protocol.shard_map import STAGING_FORMAT, Stretch
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
-from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, PendingBatch, Route
+from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, Columns, Lane, PendingBatch, Route
 from bus_kv.routing.router import Router, no_keyspace
+from nodes.context import Context
 from nodes.gateway.calls import decode_calls, encode_results
 from nodes.gateway.pages import Page
+from nodes.groups.requests import Requests
 from nodes.groups.scope import SubjectScope
 from nodes.kv.request import ReplyTo, Request
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from bus_kv.core.machine import Calls
-    from bus_kv.protocol.messages.heartbeat import Heartbeat
-    from bus_kv.protocol.requests import ShardRequest
-    from bus_kv.protocol.shard_map import Stretch
-    from bus_kv.routing.pending import Columns, Lane
-    from nodes.context import Context
-    from nodes.groups.requests import Requests
 
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8

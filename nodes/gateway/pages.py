@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from bus_kv.errors import BusKVError, NoShard, ShardUnknown
 from bus_kv.protocol import replies
 from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, make_cursor, within
+from bus_kv.protocol.replies import GroupReply, VerbReply
+from bus_kv.protocol.requests import (
+    HistoryRequest,
+    ImportRequest,
+    ReceiptRequest,
+    ScanRequest,
+    ShardRequest,
+    make_cursor,
+    within,
+)
+from bus_kv.protocol.shard_map import DeletedRange, ShardMap, Stretch
 from bus_kv.routing.router import being_replaced
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.replies import GroupReply, VerbReply
-    from bus_kv.protocol.requests import ShardRequest
-    from bus_kv.protocol.shard_map import DeletedRange, ShardMap, Stretch
 
 
 class Page:

@@ -7,27 +7,22 @@ holds.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from bus_kv.errors import Conflict, from_body
 from bus_kv.knobs import extra_time_ns
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, split_batch
 from bus_kv.protocol.replies import OperationOutcome
-from bus_kv.routing.atomic import Collector
+from bus_kv.protocol.requests import DataRequest
+from bus_kv.protocol.transactions import QualifiedKey
+from bus_kv.routing.atomic import Collector, OnDone, OnResults
 from bus_kv.routing.pending import PendingBatch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bus_kv.protocol.requests import DataRequest
-    from bus_kv.protocol.transactions import QualifiedKey
-    from bus_kv.routing.atomic import OnDone, OnResults
-    from nodes.context import Context
-    from nodes.gateway.gateway import Gateway
+from nodes.context import Context
+from nodes.gateway.gateway import Gateway
 
 TRIES_MAX = 3
 """After this many tries the transaction holds its keys, so that frequent writers cannot starve it."""

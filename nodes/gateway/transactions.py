@@ -13,10 +13,11 @@ driving node dies, the primaries finish the transaction; see "recovery" below.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from bus_kv.errors import (
     BusKVError,
@@ -33,10 +34,12 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, joined, operation_bytes, split_batch
+from bus_kv.protocol.batch import Batch, BatchReply, joined, operation_bytes, split_batch
 from bus_kv.protocol.floor import below_floor, floor_of, members_up
 from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
-from bus_kv.protocol.shard_map import NodeState, ShardState
+from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
+from bus_kv.protocol.requests import DataRequest
+from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState
 from bus_kv.protocol.transactions import (
     ABORTED,
     COMMITTED,
@@ -44,33 +47,23 @@ from bus_kv.protocol.transactions import (
     HOLD,
     NONE_LEFT,
     SETTLE,
+    QualifiedKey,
     Step,
     fingerprint,
     home_of,
     written,
 )
-from bus_kv.routing.atomic import FIRST_INDEX, committed, execute, failure_of
+from bus_kv.routing.atomic import FIRST_INDEX, OnResults, committed, execute, failure_of
 from bus_kv.routing.router import shard_of
-from nodes.context import TimedComponent
+from nodes.context import Context, TimedComponent
+from nodes.gateway.gateway import Gateway
 from nodes.gateway.read_transactions import ReadOnlyTransactions
 from nodes.kv.request import Request
 from nodes.kv.write import not_kept
+from nodes.replica import Replica
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.batch import BatchReply
-    from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
-    from bus_kv.protocol.requests import DataRequest
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from bus_kv.protocol.transactions import QualifiedKey
-    from bus_kv.routing.atomic import OnResults
-    from nodes.context import Context
-    from nodes.gateway.gateway import Gateway
-    from nodes.replica import Replica
-
-    GroupId: TypeAlias = tuple[str, int]
-    """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
+GroupId: TypeAlias = tuple[str, int]
+"""A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
 
 HOLD_TIMEOUT_NS = 250 * MILLISECOND_NS
 """A participant queries the decision for a hold that is older than this."""

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from bus_kv.errors import BusKVError, Overloaded, ValueTooLarge
 from bus_kv.knobs import SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX
 from bus_kv.protocol.batch import OPERATION_BYTES, joined
+from bus_kv.protocol.replies import Respond
 from bus_kv.protocol.requests import DataRequest
-from nodes.context import TimedComponent
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.protocol.replies import Respond
-    from nodes.context import Context
+from nodes.context import Context, TimedComponent
 
 OPERATIONS_PER_KEY = 2
 """A transaction typically reads and writes each key once."""

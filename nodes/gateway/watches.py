@@ -9,21 +9,24 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec import structs
 
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, CursorTooOld, ErrorDetail, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.codec import encode_body, unshaped
+from bus_kv.protocol.batch import Version
+from bus_kv.protocol.codec import Codec, encode_body, unshaped
 from bus_kv.protocol.messages.base import Refused, bind
 from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges, ReadChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
-from bus_kv.protocol.shard_map import NodeState, ShardState, changed_records
+from bus_kv.protocol.requests import KeyRange
+from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records
 from bus_kv.protocol.watch import (
     BEGINNING,
     FROM_BEGINNING,
+    ChangesRequest,
     Cursor,
     Read,
     Segment,
@@ -34,18 +37,11 @@ from bus_kv.protocol.watch import (
     watched_tokens,
 )
 from bus_kv.routing.router import being_replaced, no_keyspace
+from nodes.context import Context
 from nodes.groups.changes import Feeds, as_message
+from nodes.groups.requests import Requests
 from nodes.kv.changes import RECREATED, points_of
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.codec import Codec
-    from bus_kv.protocol.requests import KeyRange
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from bus_kv.protocol.watch import ChangesRequest
-    from nodes.context import Context
-    from nodes.groups.requests import Requests
-    from nodes.kv.request import ReplyTo
+from nodes.kv.request import ReplyTo
 
 REPLY_NS = 1_000_000
 WAITER_NS = 500_000

@@ -16,21 +16,15 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from bus_kv.core.machine import CALLS, WEIGHT, Relay, Subscribe
+from bus_kv.core.machine import CALLS, WEIGHT, Calls, Relay, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import GroupState, NodeState
-from nodes.context import TimedComponent
+from nodes.context import Context, TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
 from nodes.status.lookout import Lookout
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.machine import Calls
-    from bus_kv.protocol.messages.heartbeat import Heartbeat
-    from nodes.context import Context
 
 SCOPED = ".>"
 SUBJECTS = [verb + end for verb in sorted(CALLS) for end in ("", SCOPED)]

@@ -4,29 +4,23 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.batch import Version
+from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
+from bus_kv.protocol.replies import ScanPage
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.watch import Segment, cut, watched_tokens
-from nodes.kv.changes import FOREIGN, RECREATED, checked_points, lost_changes, points_of, tokens_of
+from bus_kv.protocol.watch import Point, Read, Segment, Wait, cut, watched_tokens
+from nodes.context import Context
+from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
 from nodes.kv.recent import Keys
 from nodes.kv.request import Request
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.replies import ScanPage
-    from bus_kv.protocol.watch import Point, Read, Wait
-    from nodes.context import Context
-    from nodes.kv.changes import Respond
-    from nodes.replica import Replica
+from nodes.replica import Replica
 
 STALE_KEEPALIVES = 4
 """A replica that has not been up to date for this many idle keepalive intervals refuses reads. It may be cut off."""

@@ -6,20 +6,15 @@ A pause is a lease. It ends by itself if the coordinator's next step does not ar
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
-from nodes.context import TimedComponent
+from nodes.context import Context, TimedComponent
 from nodes.kv.locks import is_commit
+from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
-
-if TYPE_CHECKING:
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.messages.base import Reply
-    from nodes.context import Context
-    from nodes.replica import Replica
 
 POLL_NS = 2 * MILLISECOND_NS
 """Interval at which a primary checks whether its commits are settled."""

@@ -19,24 +19,18 @@ twice, or from a coordinator whose attempt was superseded. R1–R13 are in docs/
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.failover import Open, Opened, Seal, Sealed
-from bus_kv.protocol.shard_map import GroupState, Member
+from bus_kv.protocol.shard_map import Group, GroupState, Member
+from nodes.context import Context
+from nodes.groups.membership import Membership
 from nodes.replication.local_log import LEADING, Status
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.shard_map import Group
-    from nodes.context import Context
-    from nodes.groups.membership import Membership
-    from nodes.replication.log import ReplicatedLog
+from nodes.replication.log import ReplicatedLog
 
 MESSAGE_DELAY_MS_MAX = 500
 """Longest expected delay of a coordinator's message, even under load."""

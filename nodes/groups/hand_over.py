@@ -7,33 +7,24 @@ each of its replicas adopts the part in a flush. H1–H9 are in docs/invariants.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
-from bus_kv.core.disk import Drop, Failed, SaveRecords
+from bus_kv.core.disk import Drop, EntryRow, Failed, Mark, SaveRecords
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import ABORT, Batch
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, RangesChange, checked_change
-from bus_kv.protocol.shard_map import GroupState
-from nodes.context import TimedComponent
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges, RangesChange, checked_change
+from bus_kv.protocol.shard_map import Group, GroupState, ShardMap
+from nodes.context import Context, TimedComponent
 from nodes.kv.ownership import outside, part_gained_by
+from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from bus_kv.core.disk import EntryRow, Mark
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.ranges import HandOver, Ranges
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from nodes.context import Context
-    from nodes.replica import Replica
 
 POLL_NS = 5 * MILLISECOND_NS
 """Interval at which a giver checks whether the transactions in a range are settled."""

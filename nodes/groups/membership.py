@@ -15,31 +15,25 @@ discarded. `bus-kv oplog --outcome rolled_back` lists those that the group has l
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-from bus_kv.core.disk import DiskQuery, Drop, Failed, Load, Mark, Result, SaveRecords
+from bus_kv.core.disk import DiskQuery, Drop, Failed, Load, Mark, ReplicaRow, Result, SaveRecords
 from bus_kv.core.machine import Note, Publish
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_from_document
-from nodes.context import TimedComponent
+from bus_kv.protocol.codec import TraceContext
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, group_from_document
+from nodes.context import Context, TimedComponent
 from nodes.groups.snapshot import Snapshots
+from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.store import Recovered
 from nodes.replica import Replica
 from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Environment
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bus_kv.core.disk import ReplicaRow
-    from bus_kv.protocol.codec import TraceContext
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from nodes.context import Context
-    from nodes.groups.transport import Subscriptions, Transport
 
 
 class Membership(TimedComponent):

@@ -25,8 +25,9 @@ prefixes to requests and strips them from replies.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import PLAIN, REQUESTS, Calls, Publish, Received, Replies
@@ -79,6 +80,7 @@ from bus_kv.protocol.requests import (
     cursor_at,
     within,
 )
+from bus_kv.protocol.shard_map import Keyspace, ShardMap
 from bus_kv.protocol.transactions import check_steps, step_of
 from bus_kv.protocol.verbs import (
     VERBS,
@@ -89,20 +91,15 @@ from bus_kv.protocol.verbs import (
     parse_shard_scan,
 )
 from bus_kv.subjects import is_id
+from nodes.context import Context
 from nodes.groups.hand_over import check_given
 from nodes.groups.scope import SubjectScope
+from nodes.groups.slices import Slices
 from nodes.kv.request import ReplyTo, Request
+from nodes.replication.log import ReplicatedLog
 from nodes.samples import UNSERVED
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from bus_kv.protocol.shard_map import Keyspace, ShardMap
-    from nodes.context import Context
-    from nodes.groups.slices import Slices
-    from nodes.replication.log import ReplicatedLog
-
-    AnyReply: TypeAlias = VerbReply | GroupReply | ColumnarReply
+AnyReply: TypeAlias = VerbReply | GroupReply | ColumnarReply
 
 REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""

@@ -6,24 +6,19 @@ than the subject says.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from msgspec import structs
 
 from bus_kv.errors import Forbidden, KeyspaceUnknown, MalformedRequest
-from bus_kv.protocol.batch import ABORT, TXN_STEP
-from bus_kv.protocol.requests import DataRequest, ReceiptRequest, SliceRequest
+from bus_kv.protocol.batch import ABORT, TXN_STEP, Batch
+from bus_kv.protocol.public_map import PublicMap
+from bus_kv.protocol.requests import DataRequest, ReceiptRequest, Request, SliceRequest
+from bus_kv.protocol.shard_map import ShardMap
+from bus_kv.protocol.status import ClusterStats
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import READ_ONLY, is_id
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from bus_kv.protocol.batch import Batch
-    from bus_kv.protocol.public_map import PublicMap
-    from bus_kv.protocol.requests import Request
-    from bus_kv.protocol.shard_map import ShardMap
-    from bus_kv.protocol.status import ClusterStats
 
 
 class SubjectScope(NamedTuple):

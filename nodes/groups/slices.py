@@ -8,21 +8,18 @@ So a slice needs no further rights, and each request still has exactly one reply
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 from bus_kv.errors import BusKVError, ErrorDetail, Overloaded, ShardUnavailable, ValueTooLarge
 from bus_kv.protocol.codec import Codec, encode_body
 from bus_kv.protocol.messages.base import FetchPiece, Piece, Refused
 from bus_kv.protocol.requests import SliceRequest
+from nodes.context import Context
+from nodes.groups.transport import Transport
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from nodes.context import Context
-    from nodes.groups.transport import Transport
-
-    Respond = Callable[[dict[str, object] | BusKVError], None]
+Respond = Callable[[dict[str, object] | BusKVError], None]
 
 
 class Slices:

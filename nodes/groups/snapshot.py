@@ -14,34 +14,29 @@ reports that in its heartbeat, leaves the configuration and returns as a learner
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 from msgspec import structs
 
 from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, Mark, SnapshotRead, StateChunk, mark_of
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.messages.base import Refused, bind
+from bus_kv.protocol.messages.base import Refused, Reply, bind
 from bus_kv.protocol.messages.replication import Trimmed
 from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, WireMark
 from bus_kv.protocol.ranges import is_part
-from nodes.context import TimedComponent
+from bus_kv.protocol.shard_map import Member
+from nodes.context import Context, TimedComponent
 from nodes.memory import Budget
+from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.shard_map import Member
-    from nodes.context import Context
-    from nodes.replica import Replica
-
-    Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
-    """`Membership.replace`."""
+Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
+"""`Membership.replace`."""
 
 CHUNKS_AT_ONCE = 8
 """Chunks in one transaction. DuckDB writes whole row groups straight to its file, and fewer rows twice."""

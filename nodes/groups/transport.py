@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from itertools import islice
-from typing import TYPE_CHECKING
 
+from bus_kv.core.disk import Truncation
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json, unshaped
@@ -13,13 +13,10 @@ from bus_kv.protocol.messages.base import FetchPiece, Large, Piece, encode, to_w
 from bus_kv.protocol.messages.events import TruncationEvent
 from bus_kv.protocol.messages.replication import Notices, ToReplica
 from bus_kv.protocol.requests import SLICE_NUMBERS
+from bus_kv.protocol.shard_map import Shard
 from nodes.context import Context, TimedComponent
+from nodes.replica import Replica
 from nodes.replication.local_log import Status
-
-if TYPE_CHECKING:
-    from bus_kv.core.disk import Truncation
-    from bus_kv.protocol.shard_map import Shard
-    from nodes.replica import Replica
 
 NOTICE_BYTES = 1 << 10
 """Upper bound of the size of one notice."""

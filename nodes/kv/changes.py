@@ -5,27 +5,20 @@ Every member can do this, because all members apply the same entries, and the hi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator
 
-from bus_kv.core.disk import ChangesRead, Failed
-from bus_kv.errors import Overloaded
+from bus_kv.core.disk import ChangeRow, ChangesRead, Failed, Forgotten, Mark, OplogPage, Origin
+from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Version
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from bus_kv.protocol.watch import BEGINNING, Segment, cut, joined, point_at, watched_tokens
+from bus_kv.protocol.watch import BEGINNING, Point, Read, Segment, cut, joined, point_at, watched_tokens
 from nodes.kv.ownership import outside
 from nodes.kv.recent import Keys
+from nodes.kv.store import Store
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from bus_kv.core.disk import ChangeRow, Forgotten, Mark, OplogPage, Origin
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.watch import Point, Read
-    from nodes.kv.store import Store
-
-    Respond = Callable[[KeyChanges | BusKVError], None]
+Respond = Callable[[KeyChanges | BusKVError], None]
 
 SECTION_SEQS = 250_000
 """Positions of the log that one read of the disk examines."""

@@ -11,22 +11,15 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
-from bus_kv.protocol.batch import DELETE_PREFIX, REPEATED
-from bus_kv.protocol.logged import applied_count, returned_values
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from bus_kv.core.disk import ClientRow, RunRow
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.batch import Batch
-    from bus_kv.protocol.logged import LoggedBatch
-
+from bus_kv.core.disk import ClientRow, RunRow
+from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX, Knobs
+from bus_kv.protocol.batch import DELETE_PREFIX, REPEATED, Batch
+from bus_kv.protocol.logged import LoggedBatch, applied_count, returned_values
 
 WINDOW_BYTES_MAX = 32 << 20
 """Limit of the operations in memory, by the estimates below. `dedup_runs_max` limits the runs themselves."""

@@ -6,14 +6,10 @@ and SQL. Its entry also advances log time, so the first EXPIRE hides all records
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from bus_kv.core.disk import NEVER_MS
 from bus_kv.core.timers import NEVER_NS
+from nodes.kv.store import Store
 from nodes.kv.table import is_expired
-
-if TYPE_CHECKING:
-    from nodes.kv.store import Store
 
 
 class Expiry:

@@ -7,27 +7,21 @@ from that mark (F1). One flush is in flight at a time; a large backlog is split 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Failed, Flush, Mark, Trim
+from bus_kv.core.disk import Failed, Flush, Flushed, Mark, Trim
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.protocol.imports import Import
+from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from nodes.kv.ownership import Ownership
+from nodes.kv.table import Table, Writes
 from nodes.kv.write import logged_writes
 from nodes.memory import Budget
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.disk import Flushed
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.imports import Import
-    from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.ownership import Ownership
-    from nodes.kv.table import Table, Writes
 
 READS_FIRST_NS = 1000 * MILLISECOND_NS
 """After a flush has forced a disk read to restart, the next flush waits up to this long for the read."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Iterable
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -13,14 +14,10 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.entry import IMPORT, LogRecord
 from bus_kv.protocol.imports import Import, checked_chunk, encode_chunk
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, keyspace_in, token_range
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from nodes.kv.flush import Committed
-    from nodes.kv.ownership import Ownership
-    from nodes.kv.recent import Recent
-    from nodes.kv.table import Table
+from nodes.kv.flush import Committed
+from nodes.kv.ownership import Ownership
+from nodes.kv.recent import Recent
+from nodes.kv.table import Table
 
 _Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
 _ANY_SIZE = Sizes(64 << 20)

@@ -8,18 +8,16 @@ over a range costs an addition per leaf.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from itertools import groupby, pairwise
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from msgspec import Struct, msgpack
 
 from bus_kv.core.disk import HEAD, NEVER_MS
 from bus_kv.protocol.ranges import PREFIX_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 Head: TypeAlias = tuple[int, int, int, int, int]
 """The fields of HEAD: (value length, epoch, seq, expires_at or NEVER_MS, position in the cache or 0)."""

@@ -5,21 +5,15 @@ Gets and writes do not wait for it, because they can look their keys up on disk.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from bus_kv.core.disk import Failed, KeysIn
+from bus_kv.core.disk import Failed, KeyPage, KeysIn, QueryDisk
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.knobs import MILLISECOND_NS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.disk import KeyPage, QueryDisk
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.ranges import Ranges
-    from nodes.kv.flush import Flusher
-    from nodes.kv.ownership import Ownership
-    from nodes.kv.table import Table
+from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.protocol.ranges import Ranges
+from nodes.kv.flush import Flusher
+from nodes.kv.ownership import Ownership
+from nodes.kv.table import Table
 
 RETRY_NS = 100 * MILLISECOND_NS
 

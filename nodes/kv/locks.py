@@ -6,26 +6,19 @@ use, and one for the end of the log, which writes use. gateway/transactions.py s
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 from zlib import crc32
 
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.errors import Conflict, WrongShard
+from bus_kv.errors import BusKVError, Conflict, WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, decode_batch, joined
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.ranges import NO_TOKENS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.logged import LoggedBatch
-    from bus_kv.protocol.ranges import Ranges
-    from bus_kv.protocol.transactions import Hold, Step, TxnId
-
+from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from bus_kv.protocol.transactions import Hold, Step, TxnId
 
 _READING = (b.GET, b.CHECK, b.GET_VERSION)
 _NEVER_BLOCKED = (b.DECIDE, b.ABORT, b.TXN_STEP)

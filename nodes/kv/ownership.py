@@ -8,19 +8,13 @@ A keyspace is not served from the append of an import until its flush.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
-from bus_kv.core.disk import Ended, Inherited, Origin, clipped_origins
+from bus_kv.core.disk import Ended, Inherited, Mark, Origin, clipped_origins
 from bus_kv.errors import BusKVError, WrongShard
 from bus_kv.protocol.entry import RANGES, LogEntry
-from bus_kv.protocol.ranges import NO_TOKENS, Ranges, checked_change
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.core.disk import Mark
-    from bus_kv.protocol.ranges import RangesChange
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges, RangesChange, checked_change
 
 EPOCHS_MAX = 1000
 """Limit of inherited epochs. Receipts of older epochs become `unknown` once their own group is deleted."""

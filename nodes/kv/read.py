@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
-from bus_kv.core.disk import Failed, Lookup, RequestsOf, Unread
+from bus_kv.core.disk import ClientRow, Failed, Lookup, QueryDisk, RecordRow, RequestsOf, Unread
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, BatchReply
+from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, Batch, BatchReply
 from bus_kv.protocol.commands import COMMANDS
 from nodes.kv.dedup import DiskRuns
 from nodes.kv.locks import held_by_another
+from nodes.kv.table import Known, Table
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
-
-    from bus_kv.core.disk import ClientRow, QueryDisk, RecordRow
-    from bus_kv.protocol.batch import Batch
-    from nodes.kv.table import Known, Table
-
-    Resume: TypeAlias = Callable[[str | None], None]
-    """Receives the reason why the lookup failed, or None."""
+Resume: TypeAlias = Callable[[str | None], None]
+"""Receives the reason why the lookup failed, or None."""
 
 LOOKUP_KEYS_MAX = 2048
 LOOKUP_BYTES_MAX = 8 << 20

@@ -7,22 +7,18 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
+from collections.abc import Sequence
 from itertools import takewhile
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from bus_kv.core.disk import ChangeRow, Details
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import split_context
-from bus_kv.protocol.logged import applied_count
+from bus_kv.protocol.logged import LoggedBatch, applied_count
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, keyspace_in, token_range
 from bus_kv.protocol.transactions import step_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.core.disk import ChangeRow, Details
-    from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.logged import LoggedBatch
 
 KEEP_NS = 60 * SECOND_NS
 """Time after the last read at which the buffer is dropped."""

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
+from bus_kv.core.machine import Span
 from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown
 from bus_kv.protocol.batch import APPLIED, Batch, BatchReply
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.machine import Span
-    from bus_kv.protocol.codec import Codec
-    from bus_kv.protocol.replies import GroupReply
-    from bus_kv.protocol.requests import ShardRequest
+from bus_kv.protocol.codec import Codec
+from bus_kv.protocol.replies import GroupReply
+from bus_kv.protocol.requests import ShardRequest
 
 
 @dataclass(slots=True)

@@ -6,27 +6,21 @@ are looked up, and the page is read again.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
-from bus_kv.core.disk import Export, ExportChunk, Failed, HistoryOf, Unread
+from bus_kv.core.disk import Export, ExportChunk, Failed, HistoryOf, Unread, VersionRow
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.errors import Overloaded
+from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
 from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges
+from bus_kv.protocol.replies import CountPage, ExportPage, HistoryItem, HistoryPage, ScanItem, ScanPage
+from bus_kv.protocol.requests import HistoryRequest, ScanRequest
+from nodes.kv.index import Head, Leaf
+from nodes.kv.store import Store
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.core.disk import VersionRow
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.replies import CountPage, ExportPage, HistoryItem, HistoryPage, ScanItem, ScanPage
-    from bus_kv.protocol.requests import HistoryRequest, ScanRequest
-    from nodes.kv.index import Head, Leaf
-    from nodes.kv.store import Store
-
-    OnPage = Callable[[ScanPage | CountPage | BusKVError], None]
+OnPage = Callable[[ScanPage | CountPage | BusKVError], None]
 
 EXAMINED_MAX = 30_000
 """Keys and leaves that one page examines. This blocks the event loop for about 20 ms."""

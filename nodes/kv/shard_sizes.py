@@ -6,13 +6,10 @@ Writes do no work per shard. The primary counts in the index periodically and ap
 from __future__ import annotations
 
 from bisect import bisect_right
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.shard_map import Shard, ShardMap
-    from nodes.kv.store import Store
+from bus_kv.protocol.shard_map import Shard, ShardMap
+from nodes.kv.store import Store
 
 PAUSE_NS_PER_KEY = 300
 """A count visits every leaf of the index. With this pause after it, counts take about 1 % of the time."""

@@ -13,24 +13,26 @@ A request that needs data from disk is parked. When the data arrives, the reques
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Ended, Flush, Mark, Unread
+from bus_kv.core.disk import Ended, Failed, Flush, Flushed, Mark, QueryDisk, Unread
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
+from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, split_batch
-from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogRecord, decode_entry
+from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, Sizes, split_batch
+from bus_kv.protocol.codec import TraceContext, shaped
+from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
 from bus_kv.protocol.messages.base import checked_group
-from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, checked_change, token_range
+from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange, checked_change, token_range
 from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.imports import Imports, import_record, read_import
@@ -47,7 +49,8 @@ from nodes.kv.ownership import (
 )
 from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
-from nodes.kv.table import UNKNOWN, Table, expires_at_of, is_expired
+from nodes.kv.request import Request
+from nodes.kv.table import UNKNOWN, Known, Table, Writes, expires_at_of, is_expired
 from nodes.kv.write import (
     Evaluation,
     Evaluator,
@@ -59,20 +62,8 @@ from nodes.kv.write import (
 )
 from nodes.memory import Budget
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
-
-    from bus_kv.core.disk import Failed, Flushed, QueryDisk
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.batch import Sizes
-    from bus_kv.protocol.codec import TraceContext
-    from bus_kv.protocol.entry import LogEntry
-    from bus_kv.protocol.ranges import RangesChange
-    from nodes.kv.request import Request
-    from nodes.kv.table import Known, Writes
-
-    OnReply: TypeAlias = Callable[[BatchReply, bool], None]
-    """Receives the reply, and whether a record was appended for it."""
+OnReply: TypeAlias = Callable[[BatchReply, bool], None]
+"""Receives the reply, and whether a record was appended for it."""
 
 
 TURNS_MAX = 32

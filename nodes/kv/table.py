@@ -10,24 +10,18 @@ of a key cost the index nothing. Writes also go into `dirty`, which becomes `fro
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from itertools import cycle, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
-from bus_kv.core.disk import HEAD, NEVER_MS, Record, Unread
+from bus_kv.core.disk import HEAD, NEVER_MS, Ended, Mark, Record, Unread
 from bus_kv.protocol.batch import CREATED, DELETED
+from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
-from nodes.kv.index import KEY_BYTES, Index
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from bus_kv.core.disk import Ended, Mark
-    from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.index import Head
-
+from nodes.kv.index import KEY_BYTES, Head, Index
 
 Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
 """A record, with or without its value."""

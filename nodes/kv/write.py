@@ -5,13 +5,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from itertools import repeat
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Unread
+from bus_kv.core.disk import Record, Unread
 from bus_kv.errors import (
     BusKVError,
     ErrorBody,
@@ -23,23 +24,23 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import ENVELOPE_BYTES, RESULT_BYTES, RESULT_VALUE_BYTES, Batch, BatchReply, operation_bytes
-from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Content
+from bus_kv.protocol.batch import (
+    ENVELOPE_BYTES,
+    RESULT_BYTES,
+    RESULT_VALUE_BYTES,
+    Batch,
+    BatchReply,
+    Sizes,
+    operation_bytes,
+)
+from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Command, Content
+from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.locks import LockTable, head_count, held_by_another
 from nodes.kv.read import fit_values
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from bus_kv.core.disk import Record
-    from bus_kv.protocol.batch import Sizes
-    from bus_kv.protocol.commands import Command
-    from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.table import Known, Writes
-
+from nodes.kv.table import Known, Writes
 
 SETTLE_BYTES = KEY_BYTES_MAX + 1024
 """Space reserved in the record of a hold, because the record that settles it may have a longer key and step."""

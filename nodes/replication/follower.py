@@ -7,38 +7,34 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import DiscardedRead, EntryRow, Failed, LogPage
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.messages.base import Refused, bind
+from bus_kv.protocol.messages.base import Refused, Reply, bind
 from bus_kv.protocol.messages.replication import (
     Ack,
+    AppendEntries,
     Elsewhere,
     Entries,
     Fetch,
     Fetched,
+    FromPrimary,
     Here,
     Noted,
+    ReadIndex,
     RollbackEvent,
     RolledBack,
     Superseded,
     Trimmed,
 )
 from bus_kv.protocol.shard_map import Member
-from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, Status
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.messages.replication import AppendEntries, FromPrimary, ReadIndex
-    from nodes.replication.local_log import LocalLog, Position
+from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, LocalLog, Position, Status
 
 APPLY_NS = 50 * MILLISECOND_NS
 """Longest time for which a backup puts off applying committed entries. A read applies them at once."""

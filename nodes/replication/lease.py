@@ -16,15 +16,9 @@ itself, no other primary has committed a write. Clocks are never compared; only 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.knobs import MILLISECOND_NS, READ_LEASE_MS_MAX, SECOND_NS
-from bus_kv.protocol.shard_map import settings_of
-
-if TYPE_CHECKING:
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Group, ShardMap
+from bus_kv.knobs import MILLISECOND_NS, READ_LEASE_MS_MAX, SECOND_NS, Knobs
+from bus_kv.protocol.shard_map import Group, ShardMap, settings_of
 
 LEASE_FORMAT = 2
 """The first format in which every coordinator waits for the rest of a grant (RL5)."""

@@ -11,26 +11,21 @@ This module has the state that both roles share. log.py adds the primary's role,
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
+from bus_kv.core.disk import EntryRow, Mark, QueryDisk, ReplicaRow, Truncation
+from bus_kv.knobs import Knobs
+from bus_kv.protocol.codec import TraceContext
 from bus_kv.protocol.entry import OPENING, WRITE, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.shard_map import GroupState, Member
+from bus_kv.protocol.messages.base import Ask
+from bus_kv.protocol.messages.replication import RollbackEvent, ToReplica
+from bus_kv.protocol.shard_map import Group, GroupState, Member
 from nodes.replication.lease import ReadLease
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bus_kv.core.disk import Mark, QueryDisk
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.codec import TraceContext
-    from bus_kv.protocol.messages.base import Ask
-    from bus_kv.protocol.messages.replication import RollbackEvent, ToReplica
-    from bus_kv.protocol.shard_map import Group
 
 Position: TypeAlias = tuple[int, int]
 """(epoch, last seq) of an entry. Two logs that share a position are equal up to it: an epoch has one primary, which

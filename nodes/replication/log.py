@@ -18,29 +18,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
+from bus_kv.core.disk import EntryRow, Mark, ReplicaRow, Truncation
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, NotPrimary, OutcomeUnknown, ShardUnavailable
-from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.messages.base import Refused
-from bus_kv.protocol.messages.replication import AppendEntries, Noted, ReadIndex
-from bus_kv.protocol.shard_map import Member, group_to_document, majority
+from bus_kv.protocol.messages.base import Refused, Reply
+from bus_kv.protocol.messages.replication import Ack, AppendEntries, Noted, ReadIndex
+from bus_kv.protocol.shard_map import Group, Member, group_to_document, majority
 from nodes.replication.follower import Follower
-from nodes.replication.local_log import LEADING, LocalLog, Status
-
-if TYPE_CHECKING:
-    from bus_kv.core.disk import Mark
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.messages.replication import Ack
-    from bus_kv.protocol.shard_map import Group
-    from nodes.replication.local_log import Environment, Position, StateMachine
+from nodes.replication.local_log import LEADING, Environment, LocalLog, Position, StateMachine, Status
 
 ANNOUNCE_NS, ANNOUNCE_WRITE_NS, ANNOUNCE_NS_MAX = 1_500_000, 500_000, 50_000_000
 """Delay before a commit is announced to replicas that serve watches. It grows with each write in the commit, so under

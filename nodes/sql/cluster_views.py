@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import asdict
 
@@ -12,12 +12,10 @@ from bus_kv.core.operations import began_ms
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import decode_body, shaped, unshaped
 from bus_kv.protocol.messages.events import Timeline
+from nodes.context import Context
 from nodes.status import reports as views
 
-if TYPE_CHECKING:
-    from nodes.context import Context
-
-    Rows = list[dict[str, Any]]
+Rows = list[dict[str, Any]]
 
 
 def shards(node: Context, keyspace: str | None) -> Rows:

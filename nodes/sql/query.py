@@ -8,41 +8,33 @@ all primaries at once. After any failure the query starts over in a new attempt 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from bus_kv.core.disk import Failed, Feed, ShardBounds, Sql
-from bus_kv.core.machine import Publish, ReadFailovers
+from bus_kv.core.machine import Publish, ReadFailovers, RowsWanted
 from bus_kv.core.node_calls import NO_ANSWER
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, KeyspaceUnknown, Overloaded, ShardUnavailable, SqlFailed, SqlRefused, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.messages.base import NodeRequest, R, Refused, bind, encode
+from bus_kv.protocol.codec import Codec, encode_cbor
+from bus_kv.protocol.messages.base import NodeRequest, R, Refused, Reply, bind, encode
 from bus_kv.protocol.messages.sql import SqlBegin, SqlBegun, SqlChunk, SqlEnd, SqlFetch, SqlFetchPage, SqlPage
-from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, token_range
-from bus_kv.protocol.shard_map import ShardState
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
+from bus_kv.protocol.requests import SqlRequest
+from bus_kv.protocol.shard_map import Shard, ShardMap, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
 from bus_kv.routing.router import being_replaced
+from nodes.context import Context
 from nodes.sql import cluster_views as sql_views
 from nodes.sql.results import SqlResults
 from nodes.sql.source import SqlSource
+from nodes.status.map_reader import MapReader
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.machine import RowsWanted
-    from bus_kv.protocol.codec import Codec
-    from bus_kv.protocol.messages.base import Reply
-    from bus_kv.protocol.ranges import Ranges
-    from bus_kv.protocol.requests import SqlRequest
-    from bus_kv.protocol.shard_map import Shard, ShardMap
-    from nodes.context import Context
-    from nodes.status.map_reader import MapReader
-
-    Respond = Callable[[bytes | BusKVError], None]
+Respond = Callable[[bytes | BusKVError], None]
 
 QUERIES_MAX = 64
 """Queries in progress on a node, including those between two attempts."""

@@ -6,15 +6,11 @@ A cursor is "<node>.<secret>.<page>". The query's process has encoded the pages,
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.messages.base import Reply
 from bus_kv.protocol.messages.sql import SqlFetchPage, SqlPage
-from nodes.context import TimedComponent
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.messages.base import Reply
-    from nodes.context import Context
+from nodes.context import Context, TimedComponent
 
 KEPT_NS = 60 * SECOND_NS
 """A result is dropped when no page was requested for this long."""

@@ -8,22 +8,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import BeginRead, EndRead, Failed, ReadChunk, ScanChunk
+from bus_kv.core.machine import Span
+from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.messages.base import Refused
+from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.sql import SqlBegin, SqlBegun, SqlChunk, SqlEnd, SqlFetch
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.sql import check_bounds
-from nodes.context import TimedComponent
-
-if TYPE_CHECKING:
-    from bus_kv.core.machine import Span
-    from bus_kv.errors import BusKVError
-    from bus_kv.protocol.messages.base import Reply
-    from nodes.context import Context
-    from nodes.replica import Replica
+from nodes.context import Context, TimedComponent
+from nodes.replica import Replica
 
 BEGINNING_MAX = 256
 POLL_NS = 5 * MILLISECOND_NS

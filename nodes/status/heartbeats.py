@@ -2,33 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import Halt, Publish
+from bus_kv.core.machine import Halt, Publish, Received
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_json, unshaped
+from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.events import SuspectEvent, decode_suspicion
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.messages.inbox import Hello, Present
-from bus_kv.protocol.shard_map import settings_of
+from bus_kv.protocol.shard_map import ShardMap, settings_of
 from bus_kv.protocol.status import Suspect
-from nodes.context import TimedComponent
+from nodes.context import Context, TimedComponent
+from nodes.replica import Replica
 from nodes.replication.local_log import Status
 from nodes.replication.log import KEEPALIVE_MISSES_MAX
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from bus_kv.core.machine import Received
-    from bus_kv.protocol.messages.base import Refused
-    from bus_kv.protocol.shard_map import ShardMap
-    from nodes.context import Context
-    from nodes.replica import Replica
-
-    Beats = dict[str, Heartbeat]
-    """Node -> its heartbeat."""
+Beats = dict[str, Heartbeat]
+"""Node -> its heartbeat."""
 
 ROLL_CALL_TIMEOUT_NS = 500 * MILLISECOND_NS
 """Only a hung node takes this long. For a dead one NATS reports "no responders" at once."""

@@ -11,17 +11,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages.heartbeat import PROBE, decode_heartbeat
+from bus_kv.protocol.messages.heartbeat import PROBE, Heartbeat, decode_heartbeat
 from bus_kv.protocol.shard_map import NodeState
+from nodes.context import Context
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import suspicion_of
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.messages.heartbeat import Heartbeat
-    from nodes.context import Context
 
 SILENCE_NS = 100 * MILLISECOND_NS
 """A watched node is probed after this long without a message, and has this long to reply."""

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Callable
+from typing import TypeAlias
 
 from bus_kv.core.machine import StoreGet
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from nodes.context import TimedComponent
+from bus_kv.protocol.public_map import PublicMap
+from nodes.context import Context, TimedComponent
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.protocol.public_map import PublicMap
-    from nodes.context import Context
-
-    Respond: TypeAlias = Callable[[PublicMap | BusKVError], None]
+Respond: TypeAlias = Callable[[PublicMap | BusKVError], None]
 
 FETCH_PAUSE_NS = 50 * MILLISECOND_NS
 """Shortest interval between refreshes."""

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from bus_kv.protocol.floor import floors_in
-from bus_kv.protocol.shard_map import GroupState, Member, NodeState
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
 from nodes.replication.local_log import Status
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from nodes.status.heartbeats import Beats
+from nodes.status.heartbeats import Beats
 
 LAG_OPERATIONS_MAX = 10_000
 """A member that lacks more committed operations is still catching up. Under load a backup always lacks a few."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from bus_kv.core.loads import MeasuredLoad
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
-from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, majority, settings_of
+from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
+from bus_kv.protocol.public_map import ShardStatus
+from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, ShardState, majority, settings_of
 from bus_kv.protocol.status import (
     FORBIDDEN_TROUBLE,
     SUBSCRIPTIONS_WARNING,
@@ -19,17 +22,9 @@ from bus_kv.protocol.status import (
     ShardStats,
     Suspect,
 )
-from nodes.status.heartbeats import heartbeat_of
+from nodes.context import Context
+from nodes.status.heartbeats import Beats, heartbeat_of
 from nodes.status.readiness import why_not_ready
-
-if TYPE_CHECKING:
-    from bus_kv.core.loads import MeasuredLoad
-    from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
-    from bus_kv.protocol.public_map import ShardStatus
-    from bus_kv.protocol.shard_map import Group, Member, Node
-    from nodes.context import Context
-    from nodes.status.heartbeats import Beats
-
 
 HOT_FACTOR = 2
 """A shard is hot if its load exceeds the average by this factor."""

@@ -18,11 +18,13 @@ import sqlite3
 import struct
 import threading
 import zlib
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, groupby
+from pathlib import Path
 from queue import SimpleQueue
 from time import perf_counter_ns
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import (
@@ -37,17 +39,11 @@ from bus_kv.core.disk import (
     Trim,
     Truncation,
 )
-from bus_kv.core.machine import AppendCompleted, AppendStalled
+from bus_kv.core.machine import AppendCompleted, AppendStalled, Event
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.files import sync_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
-
-    from bus_kv.core.machine import Event
 
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"

@@ -5,20 +5,16 @@ Large columns name their compression. Otherwise DuckDB tries every method, which
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
+from duckdb import DuckDBPyConnection
+
+from bus_kv.core.disk import Mark
 from bus_kv.protocol.batch import KIND_NAMES, OUTCOME_NAMES, decode_batch, shown_client
-from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES
+from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, Ranges
 from bus_kv.protocol.sql import DATA_VIEWS
 from bus_kv.protocol.transactions import read_held
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import Mark
-    from bus_kv.protocol.ranges import Ranges
 
 ROLLED_BACK = 255
 """Outcome of an operation that a failover has undone. It never appears in a log entry."""

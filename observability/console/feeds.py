@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
 
+from observability.console.state import Console
 from observability.console.views import cluster_view, shards_view
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-
-    from observability.console.state import Console
 
 WINDOWS_S = {"1": 60, "5": 300, "15": 900, "60": 3600}
 

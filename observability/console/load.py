@@ -7,13 +7,11 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from heapq import nlargest
 from operator import add, itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.core.counters import BOUNDS_S, SAMPLE_S, SAMPLES_KEPT
+from bus_kv.core.samples import Sample
 from observability.console.text import escaped
-
-if TYPE_CHECKING:
-    from bus_kv.core.samples import Sample
 
 DELAY_S = 1.0
 """Time that the nodes get to report an interval. Shown earlier, the last point would dip."""

@@ -6,12 +6,14 @@ import asyncio
 import math
 import time
 from collections import deque
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
 
 import msgspec
 
+from bus_kv.client.client import Client
 from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.core.samples import SamplesReply
@@ -20,15 +22,10 @@ from bus_kv.protocol.codec import decode_body, shaped
 from bus_kv.protocol.messages.events import Timeline, failover_event
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.status import ClusterStats, Health
+from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
 from observability.console.load import History
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable
-
-    from bus_kv.client.client import Client
-    from bus_kv.runtime.connection import ConnectOptions
 
 PROBE_S, PROBE_TIMEOUT_S, TIMEOUT_STEPS = 0.6, 0.3, 6
 """Together under a second: the time in which the page shows that a node is dead or hangs."""

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
-    from observability.console.monitor import ClusterMonitor
+from bus_kv.client.client import Client
+from observability.console.monitor import ClusterMonitor
 
 
 @dataclass

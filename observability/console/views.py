@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import re
 import time
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import Literal, TypedDict
 
 from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.protocol.codec import unshaped
+from bus_kv.protocol.messages.events import ClusterOperation
+from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
 from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.protocol.status import ClusterStats
 from bus_kv.tools.cli.output import picked
-from observability.console.monitor import Probed
+from observability.console.monitor import ClusterMonitor, Probed, TakeoverShown
 from observability.console.text import escaped
-
-if TYPE_CHECKING:
-    from bus_kv.protocol.messages.events import ClusterOperation
-    from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
-    from bus_kv.protocol.status import ClusterStats
-    from observability.console.monitor import ClusterMonitor, TakeoverShown
-
 
 Role = Literal["primary", "backup", "learner"]
 

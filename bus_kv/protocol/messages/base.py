@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar, TypeVarTuple, get_args
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar, TypeVarTuple, get_args
 
 import msgspec
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Count, Id, Promise, Text, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.shard_map import Group, group_from_document
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 EPOCHS_AHEAD_MAX = 1_000_000
 """How far an epoch may exceed the newest one in the local map. No process misses this many failovers. Coordinators

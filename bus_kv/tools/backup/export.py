@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import AsyncGenerator
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from bus_kv.client.client import Client
 from bus_kv.client.queries import EXPORT
 from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.replies import ExportReply
 from bus_kv.protocol.requests import given
-from bus_kv.protocol.watch import BEGINNING
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from bus_kv.client.client import Client
-    from bus_kv.protocol.replies import ExportReply
-    from bus_kv.protocol.watch import Cursor
+from bus_kv.protocol.watch import BEGINNING, Cursor
 
 IN_FLIGHT_MAX = 3
 

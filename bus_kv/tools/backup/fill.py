@@ -5,22 +5,19 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_right
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from bus_kv.client.client import Client
 from bus_kv.client.queries import IMPORT
 from bus_kv.errors import BusKVError, ValueTooLarge
 from bus_kv.protocol.imports import ROW_BYTES, encode_chunk, rows_bytes_max
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.requests import given
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from bus_kv.client.client import Client
 
 IN_FLIGHT_MAX = 4
 CHUNK_ROWS_MAX = 16_000

@@ -8,23 +8,21 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import pyarrow as pa
 import pyarrow.fs
 import pyarrow.parquet
 
-from bus_kv.protocol.codec import Count, Id, TimeMs  # noqa: TC001 (msgspec resolves them)
+from bus_kv.protocol.codec import Count, Id, TimeMs
 from bus_kv.runtime.files import sync_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 LAYOUT = 1
 """The version of the files. It is independent of the cluster's format: every later release reads these backups."""

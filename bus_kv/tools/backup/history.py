@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Mapping
 
+from bus_kv.protocol.admin_replies import KeyspaceAtCut
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.watch import BEGINNING, Cursor
-from bus_kv.tools.backup.folder import Damaged, run_of, time_of
+from bus_kv.tools.backup.folder import Damaged, Folder, Manifest, Saved, run_of, time_of
 from bus_kv.tools.backup.state import chains
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from bus_kv.protocol.admin_replies import KeyspaceAtCut
-    from bus_kv.tools.backup.folder import Folder, Manifest, Saved
 
 CHAIN_BACKUPS_MAX = 1000
 CHAIN_BYTES_MIN = 16 << 20

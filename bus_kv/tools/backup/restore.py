@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.client.admin import min_copies_for
+from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.watch import Cursor
 from bus_kv.tools.backup.fill import fill, importable, patiently
+from bus_kv.tools.backup.folder import Folder, Manifest
 from bus_kv.tools.backup.state import chains, state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from bus_kv.client.client import Client
-    from bus_kv.tools.backup.folder import Folder, Manifest
 
 CLEANUP_S = SERVING_S = 15.0
 EPOCH_MARGIN = 1_000_000

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from bus_kv.tools.backup.folder import BackupError, Damaged
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from bus_kv.tools.backup.folder import DataFile, Folder, Manifest
+from bus_kv.tools.backup.folder import BackupError, Damaged, DataFile, Folder, Manifest
 
 
 class Verified(NamedTuple):

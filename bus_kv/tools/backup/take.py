@@ -6,11 +6,14 @@ import asyncio
 import secrets
 import time
 from collections import Counter
+from collections.abc import Callable, Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import bus_kv
+from bus_kv.client.client import Client
+from bus_kv.client.watch import Change
 from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, UnknownVerb
 from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.admin_replies import TakenCut
@@ -22,6 +25,8 @@ from bus_kv.tools.backup.folder import (
     BackupError,
     BackupRow,
     Chain,
+    DataFile,
+    Folder,
     Manifest,
     Saved,
     backup_id,
@@ -30,13 +35,6 @@ from bus_kv.tools.backup.folder import (
     time_of,
 )
 from bus_kv.tools.backup.history import objection, usable_chains
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from bus_kv.client.client import Client
-    from bus_kv.client.watch import Change
-    from bus_kv.tools.backup.folder import DataFile, Folder
 
 FILE_BYTES, FILE_ROWS = 32 << 20, 250_000
 """Size of a file before compression. A file is held in memory while it is written or read."""

@@ -6,16 +6,12 @@ import contextlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import bus_kv
+from bus_kv.client.client import Client
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.tools.bench.measure import Timing
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Setup, Workload, load, run
-
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import BenchPlan, Data
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Data, Setup, Workload, load, run
 
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PROC = Path("/proc")

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from time import perf_counter_ns
-from typing import TYPE_CHECKING, Any, TypedDict
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypedDict
 
 ZIPF_EXPONENT = 0.99
 """YCSB's exponent: the hottest of 100,000 keys gets about a twelfth of the calls."""

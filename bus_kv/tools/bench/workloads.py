@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
+from bus_kv.client.client import Client
 from bus_kv.client.queries import SCAN
 from bus_kv.protocol.requests import given
 from bus_kv.tools.bench.measure import Figures, Result, Timing, pick, run_callers
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-    from pathlib import Path
-
-    from bus_kv.client.client import Client
-
 
 MANY = 1000
 """Keys per put_many and per scan."""

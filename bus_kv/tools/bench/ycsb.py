@@ -17,26 +17,22 @@ import asyncio
 import random
 import struct
 from base64 import b64encode
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from time import perf_counter, perf_counter_ns
-from typing import TYPE_CHECKING, assert_never
+from typing import assert_never
 
+from bus_kv.client.client import Client
 from bus_kv.errors import BusyError, OutcomeUnknown
-from bus_kv.local.cluster import ClusterError
+from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.measure import ZIPF_EXPONENT, Result, Timing, run_callers
 from bus_kv.tools.bench.workloads import MANY, MANY_CALLERS_MAX
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from bus_kv.client.client import Client
-    from bus_kv.local.cluster import LocalCluster
-
-    Show = Callable[[str, float], None]
-    """Takes the name of a phase and the share of it that is done."""
+Show = Callable[[str, float], None]
+"""Takes the name of a phase and the share of it that is done."""
 
 FIELDS, FIELD_BYTES = 10, 100
 RECORD_BYTES = FIELDS * FIELD_BYTES

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from bus_kv.client.admin import drained, merge, move, rebalance
+from bus_kv.client.client import Client
 from bus_kv.errors import KeyspaceUnknown, ShardUnknown
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import KeyspaceSettings
@@ -22,9 +23,6 @@ from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.data import Level
 from bus_kv.tools.cli.output import bound_text, ids_text
 from bus_kv.tools.cli.progress import watched
-
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
 
 ShardId = Annotated[str, typer.Argument(metavar="SHARD", help="shard id", show_default=False)]
 ShardOrGroup = Annotated[str, typer.Argument(metavar="SHARD", help="shard id or group id", show_default=False)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
@@ -29,10 +29,7 @@ from bus_kv.tools.cli import (
     upgrade,
     watch,
 )
-from bus_kv.tools.cli.command import Call, add_command
-
-if TYPE_CHECKING:
-    from bus_kv.tools.cli.command import Command
+from bus_kv.tools.cli.command import Call, Command, add_command
 
 app = typer.Typer(
     name="bus-kv",

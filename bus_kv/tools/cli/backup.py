@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 from msgspec import Struct
 
+from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import unshaped
@@ -24,7 +25,6 @@ from bus_kv.tools.cli.output import ids_text, time_text
 from bus_kv.tools.cli.progress import counting_bar
 
 if TYPE_CHECKING:
-    from bus_kv.client.client import Client
     from bus_kv.tools.backup.folder import Folder, Manifest
 
 KNOBS = Knobs(client_timeout_s=60.0)

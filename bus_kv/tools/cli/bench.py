@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import secrets
 import tempfile
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import astuple
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -27,9 +28,6 @@ from bus_kv.tools.bench.workloads import (
 )
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
 from bus_kv.tools.cli.progress import phase_bar
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 Callers = Annotated[int, typer.Option(min=1, max=4096, help="concurrent calls")]
 Keys = Annotated[int, typer.Option(min=1, max=10_000_000, help="keys to preload")]

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from bus_kv.client.client import Client
 from bus_kv.protocol.codec import unshaped
+from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
+from bus_kv.protocol.status import ClusterStats, GroupStats, Health, ShardStats
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.output import bound_text, picked
-
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
-    from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
-    from bus_kv.protocol.status import ClusterStats, GroupStats, Health, ShardStats
 
 STATUS_GROUPS_MAX = 20
 _ROLES = ("state", "epoch", "primary", "members", "learners", "missing", "lag")

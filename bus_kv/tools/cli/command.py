@@ -14,12 +14,13 @@ import secrets
 import signal
 import sys
 import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import typer
 import uvloop
@@ -35,10 +36,7 @@ from bus_kv.runtime.otlp import trace_calls
 from bus_kv.runtime.process import FAILED, OK, UNREACHABLE, USAGE
 from bus_kv.tools.cli.output import Output
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-
-    Command = Callable[..., Coroutine[Any, Any, int | None]]
+Command = Callable[..., Coroutine[Any, Any, int | None]]
 
 T = TypeVar("T")
 

@@ -6,13 +6,15 @@ import os
 import re
 import secrets
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from bus_kv.client.client import Client
 from bus_kv.client.queries import BATCH, OPERATION, SCAN, Paged, TypedVerb, pages
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
 from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
@@ -23,11 +25,6 @@ from bus_kv.protocol.verbs import OPERATIONS, parse_request_id
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, file_failure
 from bus_kv.tools.cli.output import show, version_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bus_kv.client.client import Client
 
 _TTL = re.compile(r"(\d+)(ms|s|m|h|d)")
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from bus_kv.client.calls import NoCoordinator
+from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.protocol.admin_replies import (
     LogEnd,
@@ -20,18 +22,12 @@ from bus_kv.protocol.admin_replies import (
     UpgradeStatus,
 )
 from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.status import FORBIDDEN_TROUBLE, PAYLOAD_REASON, SUBSCRIPTIONS_WARNING
+from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
+from bus_kv.protocol.status import FORBIDDEN_TROUBLE, PAYLOAD_REASON, SUBSCRIPTIONS_WARNING, ClusterStats, Health
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.tools.cli.output import ids_text, time_text
 from bus_kv.tools.cli.upgrade import summary_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.client.client import Client
-    from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
-    from bus_kv.protocol.status import ClusterStats, Health
 
 COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""

@@ -10,11 +10,12 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from bus_kv.client.admin import min_copies_for
+from bus_kv.client.client import Client
 from bus_kv.client.queries import SCAN, pages
 from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
@@ -26,9 +27,6 @@ from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, 
 from bus_kv.tools.cli.progress import counting_bar
 from bus_kv.tools.load.dump import Contents, DumpedKeyspace, DumpRow, DumpWriter, whole_file
 from bus_kv.tools.load.rows import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX
-
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
 
 KNOBS = Knobs(client_timeout_s=60.0)
 """A long timeout, so that a dump or a load survives a failover or a pause of the cluster."""

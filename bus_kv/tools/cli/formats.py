@@ -6,13 +6,11 @@ import csv
 import json
 import sys
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from bus_kv.client.results import Rows
 from bus_kv.tools.cli.command import CommandFailed
 from bus_kv.tools.cli.output import cell_text, print_table
-
-if TYPE_CHECKING:
-    from bus_kv.client.results import Rows
 
 WRAPPED_ROWS_MAX = 1000
 """A longer table is not fitted to the terminal, because that takes about a millisecond per row."""

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from bus_kv.local.cluster import ClusterError
 from bus_kv.local.processes import Child, Guard
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 HOST, PAGE_PORT, OTLP_PORT = "127.0.0.1", 16686, 4318
 ENDPOINT = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", f"http://{HOST}:{OTLP_PORT}/v1/traces")

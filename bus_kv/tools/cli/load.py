@@ -8,13 +8,15 @@ import os
 import re
 import stat
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import perf_counter, time
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import Annotated, BinaryIO, TypeVar
 
 import typer
 
+from bus_kv.client.client import Client
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import Consistency
@@ -23,15 +25,8 @@ from bus_kv.tools.cli.load_bucket import BucketCopy, Destination, ExtraKeys
 from bus_kv.tools.cli.progress import load_bar
 from bus_kv.tools.load.bucket import Bucket
 from bus_kv.tools.load.dump import DumpReader
-from bus_kv.tools.load.files import Done, FileFormat, Position, ProgressFile, RowsError, identity
+from bus_kv.tools.load.files import Done, FileFormat, Position, ProgressFile, RowFile, RowsError, identity
 from bus_kv.tools.load.rows import BadRow, RowChunk, Shape, chunks, open_rows
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import BinaryIO
-
-    from bus_kv.client.client import Client
-    from bus_kv.tools.load.files import RowFile
 
 T = TypeVar("T")
 

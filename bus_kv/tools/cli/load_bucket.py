@@ -9,23 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from time import perf_counter, time
-from typing import TYPE_CHECKING, TypedDict, TypeVar
+from typing import TypedDict, TypeVar
 
+from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, RequestError
 from bus_kv.protocol.batch import check_keys, check_values
 from bus_kv.tools.cli.command import Call, CommandFailed
 from bus_kv.tools.cli.output import ids_text, show
 from bus_kv.tools.cli.progress import load_bar
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from bus_kv.client.client import Client
-    from bus_kv.tools.load.bucket import Bucket, BucketChange
+from bus_kv.tools.load.bucket import Bucket, BucketChange
 
 T = TypeVar("T")
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -15,9 +16,6 @@ from bus_kv.tools.cli.admin import ShardOrGroup, whole_group
 from bus_kv.tools.cli.command import Call, CommandFailed
 from bus_kv.tools.cli.output import time_text
 from bus_kv.tools.cli.progress import operations_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 BAR_CHARS = 20
 

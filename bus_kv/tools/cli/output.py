@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
 from bus_kv.errors import ErrorBody
 from bus_kv.protocol.codec import to_json, unshaped
 from bus_kv.protocol.ranges import HASH_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 _PIPE_COLUMNS = 10_000
 """Table width when stdout is not a terminal, large enough to prevent wrapping."""

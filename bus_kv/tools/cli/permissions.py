@@ -5,21 +5,18 @@ from __future__ import annotations
 import json
 import shlex
 import textwrap
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
 
 import typer
 
 from bus_kv.protocol.verbs import OPERATIONS, VERBS
+from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.subjects import Subjects, in_keyspace, is_id, keyspace_inbox
 from bus_kv.tools.cli.command import Call, UsageError
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from bus_kv.runtime.connection import ConnectOptions
-
-    Rights = dict[str, list[str]]
+Rights = dict[str, list[str]]
 
 ROLES = {
     "client": "reads and writes keys",

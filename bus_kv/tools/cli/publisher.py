@@ -9,18 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
+from bus_kv.core.machine import Responded
 from bus_kv.errors import Forbidden, from_body
 from bus_kv.protocol.codec import Codec, codec_of, decode_cbor
+from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bus_kv.core.machine import Responded
-    from bus_kv.runtime.connection import ConnectOptions
 
 TIMEOUT_S = 5.0
 RETRY_S = 0.5

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
+from bus_kv.client.client import Client
 from bus_kv.client.queries import HISTORY
+from bus_kv.client.watch import Change
 from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.requests import given
@@ -24,12 +27,6 @@ from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
 from bus_kv.tools.cli.formats import OutputFormat, write_csv, write_parquet, write_table
 from bus_kv.tools.cli.output import bytes_text, time_text, version_text
 from bus_kv.tools.cli.watch import PATIENCE_S, next_changes
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bus_kv.client.client import Client
-    from bus_kv.client.watch import Change
 
 HISTORY_LIMIT_DEFAULT = 100
 

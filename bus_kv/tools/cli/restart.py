@@ -5,24 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Annotated, Literal
+from collections.abc import Iterator
+from typing import Annotated, Literal
 
 import typer
 
 from bus_kv.client.admin import why_not_ready
+from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest
 from bus_kv.protocol.admin_replies import UpgradeStatus
 from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.shard_map import majority
 from bus_kv.protocol.status import Health
 from bus_kv.tools.cli.command import Call, CommandFailed
 from bus_kv.tools.cli.output import ids_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bus_kv.client.client import Client
-    from bus_kv.protocol.public_map import PublicMap
 
 POLL_S = 0.5
 REQUEST_TIMEOUT_S = 3.0

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 from urllib.parse import quote
 
 import typer
 
+from bus_kv.client.client import Client
+from bus_kv.client.watch import Change, Watch
 from bus_kv.errors import BusKVError, CursorTooOld, Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.subjects import Subjects
@@ -17,10 +19,6 @@ from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from bus_kv.tools.cli.data import Keyspace
 from bus_kv.tools.cli.output import show, version_text
 from bus_kv.tools.cli.publisher import Publication, Publisher
-
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
-    from bus_kv.client.watch import Change, Watch
 
 Values = Annotated[bool, typer.Option("--values", help="begin with the values that exist")]
 PATIENCE_S = 5.0

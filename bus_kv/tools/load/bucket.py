@@ -17,18 +17,15 @@ import re
 import secrets
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from bus_kv.core.machine import Responded
 from bus_kv.errors import BusKVError, Forbidden
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, TTL_MS_MAX
 from bus_kv.protocol.codec import decode_cbor, encode_json
-from bus_kv.runtime.nats_bus import NO_LEADER, BusError, BusUnreachable, NatsBus
+from bus_kv.runtime.connection import ConnectOptions
+from bus_kv.runtime.nats_bus import NO_LEADER, BusError, BusUnreachable, NatsBus, Subscription
 from bus_kv.tools.load.rows import CHUNK_ROWS_MAX
-
-if TYPE_CHECKING:
-    from bus_kv.core.machine import Responded
-    from bus_kv.runtime.connection import ConnectOptions
-    from bus_kv.runtime.nats_bus import Subscription
 
 PULL_BYTES = 4 << 20
 UNLIMITED_PULL_BYTES = 32 << 20

@@ -5,19 +5,16 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, BinaryIO, Literal, NamedTuple
 
 import msgspec
 
 from bus_kv.protocol.codec import to_json
 from bus_kv.runtime.files import sync_directory
 from bus_kv.tools.load.files import Lines, Position, Record, RowsError, json_cells, json_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from typing import BinaryIO
 
 _FIRST, _LAST = "bus_kv_dump", "bus_kv_dump_end"
 _FORMAT = 1

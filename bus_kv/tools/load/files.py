@@ -11,16 +11,13 @@ import hashlib
 import json
 import os
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple, NoReturn, Protocol
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-    from typing import BinaryIO
 
 LINE_BYTES_MAX = 16 << 20
 """Maximum length of a line or CSV field. Without a limit, a missing quote could exhaust memory."""

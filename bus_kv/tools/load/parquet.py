@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-from datetime import UTC, datetime, timedelta
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any, BinaryIO
 
 import duckdb
 import msgspec
@@ -23,11 +24,6 @@ import pyarrow.parquet as pq
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import to_json
 from bus_kv.tools.load.files import Inexact, Position, Record, RowsError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from datetime import tzinfo
-    from typing import BinaryIO
 
 _BATCH_ROWS = 2000
 """Number of rows decoded at a time."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, BinaryIO, NamedTuple, NoReturn
 
 import msgspec
 
@@ -15,13 +16,7 @@ from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import to_json
 from bus_kv.subjects import is_id
-from bus_kv.tools.load.files import Csv, FileFormat, Inexact, JsonLines, Position, RowsError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from typing import BinaryIO
-
-    from bus_kv.tools.load.files import Record, RowFile
+from bus_kv.tools.load.files import Csv, FileFormat, Inexact, JsonLines, Position, Record, RowFile, RowsError
 
 CHUNK_ROWS_MAX = 2000
 CHUNK_BYTES_MAX = 1 << 20

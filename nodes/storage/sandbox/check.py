@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from bus_kv.core.disk import Sql
 from bus_kv.errors import SqlFailed, SqlRefused
 from bus_kv.protocol.sql import CLUSTER_VIEWS
 from nodes.storage import schema as state_schema
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import Sql
 
 
 def _words(text: str) -> frozenset[str]:

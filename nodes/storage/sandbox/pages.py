@@ -10,6 +10,7 @@ import io
 import json
 import math
 import re
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -17,16 +18,14 @@ import cbor2
 import msgspec
 import pyarrow as pa
 
+from bus_kv.core.disk import Sql
 from bus_kv.errors import MalformedRequest, SqlFailed
 from bus_kv.protocol.codec import cbor_array, decode_cbor, to_json
 from nodes.storage.sandbox.check import too_large
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.disk import Sql
 
 ROWS_PER_FETCH = 64
 ROWS_PER_BATCH = 8192

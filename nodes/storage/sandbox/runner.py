@@ -15,20 +15,16 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING
 
+from bus_kv.core.disk import Answered, Feed, Sql
 from bus_kv.core.machine import RowsWanted
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable, SqlFailed, from_body
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.sql import Wanted
 from nodes.storage.sandbox.check import out_of_memory, too_large, too_slow
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bus_kv.core.disk import Answered, Feed, Sql
 
 COMMAND = (sys.executable, "-P", "-m", "nodes.storage.sandbox.worker")
 ENVIRONMENT = {

@@ -22,31 +22,26 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Iterator
 from datetime import datetime
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import duckdb
 import pyarrow as pa
 import pyarrow.dataset
+from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Sql
 from bus_kv.errors import BusKVError, SqlFailed, SqlRefused
 from bus_kv.knobs import SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
+from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS, Condition
 from nodes.storage.sandbox.check import check, out_of_memory
 from nodes.storage.sandbox.pages import pages
 from nodes.storage.schema import COUNTED, SANDBOX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.protocol.sql import Condition
 
 COUNTED_SHARE = 0.75
 """Share of the memory given to DuckDB's own limit, which does not count all allocations."""

@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-from bus_kv.core.disk import Forgotten, clipped_origins
-from bus_kv.protocol.ranges import keyspace_in
+from duckdb import DuckDBPyConnection
+
+from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, clipped_origins
+from bus_kv.protocol.ranges import Ranges, keyspace_in
 from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
+from nodes.storage.state.file import StateFile
+from nodes.storage.state.layout import Scope
 from nodes.storage.state.snapshot import rows_of
 from nodes.storage.state.values import IS_LARGE, read_large
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import ChangeRow, ChangesRead
-    from bus_kv.protocol.ranges import Ranges
-    from nodes.storage.state.file import StateFile
-    from nodes.storage.state.layout import Scope
-
 
 PIECE_ROWS = 256
 """Rows that the first statement reads. The number doubles, so that little is read beyond a full page."""

@@ -7,18 +7,14 @@ last step. Each step is a transaction, so a kill costs at most the steps since t
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING
+
+from duckdb import DuckDBPyConnection
 
 from nodes.storage.schema import FORMAT_2, OPLOG_COPY, key_among, scalar
+from nodes.storage.state.file import StateFile
 from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from duckdb import DuckDBPyConnection
-
-    from nodes.storage.state.file import StateFile
 
 STEP_BYTES = 8 << 20
 STEP_KEYS = 1024

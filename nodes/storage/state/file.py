@@ -15,13 +15,16 @@ import contextlib
 import os
 import shutil
 import threading
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeVar
+from pathlib import Path
+from typing import Any, TypeAlias, TypeVar
 
 import cbor2
 import duckdb
 import pyarrow as pa
+from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Mark, mark_of
 from bus_kv.protocol.ranges import Ranges, is_part
@@ -30,14 +33,7 @@ from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.schema import HISTORY, KV_COLUMNS, OPLOG_COPY, SAMPLE_HASH, SANDBOX, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-    from typing import TypeAlias
-
-    from duckdb import DuckDBPyConnection
-
-    CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
+CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
 
 STORAGE_VERSION = "v2.0.0"
 """DuckDB's file format. Its default follows the installed DuckDB, whose files the previous release may not read."""

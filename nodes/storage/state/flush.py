@@ -8,14 +8,17 @@ run-length encoded, and SQL expands them. SQL also derives the records from the 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
 
+from bus_kv.core.disk import Flush, Load, Mark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor, split_context
@@ -33,20 +36,11 @@ from nodes.storage.schema import (
     scalar,
     within,
 )
-from nodes.storage.state.file import LayoutChange, transaction
+from nodes.storage.state.file import LayoutChange, StateFile, transaction
 from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
-from nodes.storage.state.layout import records_in
+from nodes.storage.state.layout import Scope, StateSegment, records_in
 from nodes.storage.state.snapshot import decode_chunk
 from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import Flush, Load, Mark
-    from nodes.storage.state.file import StateFile
-    from nodes.storage.state.layout import Scope, StateSegment
 
 PIECE_ROWS = 4096
 """Operations converted at once. This holds the GIL for about 300 us."""

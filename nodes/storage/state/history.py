@@ -6,18 +6,14 @@ are sorted by hash, so DuckDB's zone maps lead to one row group of each run. The
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
+from duckdb import DuckDBPyConnection
+
+from bus_kv.core.disk import HistoryOf, VersionRow
 from nodes.storage.schema import OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
+from nodes.storage.state.file import StateFile
 from nodes.storage.state.values import IS_LARGE, read_large
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import HistoryOf, VersionRow
-    from nodes.storage.state.file import StateFile
 
 RUN_ROWS = 1_000_000
 """Oplog rows in one run. A history examines 3 % of each run, and all rows after the last one."""

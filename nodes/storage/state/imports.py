@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import clipped_origins
-from bus_kv.protocol.imports import decode_chunk
+from bus_kv.core.disk import Flush, clipped_origins
+from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.ranges import Ranges, token_range
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import Flush
-    from bus_kv.protocol.imports import Import
 
 IMPORTED = pa.schema(
     {

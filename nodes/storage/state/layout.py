@@ -10,19 +10,15 @@ them. A client's *floor* is its highest request number that retention has delete
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import cbor2
 
+from bus_kv.protocol.codec import Position
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_part
 from nodes.storage.schema import within
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from bus_kv.protocol.codec import Position
 
 SPARE_SPACES = 2
 """Spaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""

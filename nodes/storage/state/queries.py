@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from pathlib import Path
+from typing import Any, TypeAlias, TypeVar
 
 import cbor2
 import duckdb
 import pyarrow as pa
+from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import (
     NEVER_MS,
+    Answered,
+    ChangeRow,
     ChangesRead,
+    ClientRow,
+    Clients,
     ClientsOf,
     Export,
     Failed,
@@ -24,32 +31,27 @@ from bus_kv.core.disk import (
     Lookup,
     Mark,
     OplogPage,
+    PointQuery,
+    RecordRow,
     RequestsOf,
+    RunRow,
     SaveRecords,
     SnapshotRead,
     Unread,
+    VersionRow,
 )
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
-from nodes.storage.state.file import transaction
+from nodes.storage.state.file import StateFile, transaction
 from nodes.storage.state.history import read_history
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.snapshot import ChunkReader
 from nodes.storage.state.values import read_large, with_large
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import Answered, ChangeRow, ClientRow, Clients, PointQuery, RecordRow, RunRow, VersionRow
-    from nodes.storage.state.file import StateFile
-
-    Row: TypeAlias = tuple[Any, ...]
-    OplogRow = TypeVar("OplogRow", VersionRow, ChangeRow)
+Row: TypeAlias = tuple[Any, ...]
+OplogRow = TypeVar("OplogRow", VersionRow, ChangeRow)
 
 LOOKUP_KEYS_MAX = 1024
 """Keys per statement. Each may pin a block, so a small memory allows fewer."""

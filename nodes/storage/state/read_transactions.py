@@ -7,23 +7,19 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import duckdb
+from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Answered, BeginRead, EndRead, ReadChunk, ScanChunk, ScanStep
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.sql import SCANS_MAX
+from nodes.storage.state.file import StateFile
 from nodes.storage.state.snapshot import encode_rows
 from nodes.storage.state.views import ScanRefused, Scans
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from duckdb import DuckDBPyConnection
-
-    from nodes.storage.state.file import StateFile
 
 READS_MAX = 128
 """Two queries on each of 64 nodes."""

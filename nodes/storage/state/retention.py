@@ -7,18 +7,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
+from duckdb import DuckDBPyConnection
+
+from bus_kv.knobs import Knobs
 from nodes.storage.schema import REQUEST_KEY
 from nodes.storage.state.changes import note_forgotten
-from nodes.storage.state.file import LayoutChange
-
-if TYPE_CHECKING:
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.knobs import Knobs
-    from nodes.storage.state.file import StateFile
-    from nodes.storage.state.layout import Layout
+from nodes.storage.state.file import LayoutChange, StateFile
+from nodes.storage.state.layout import Layout
 
 DEDUPLICATED_MAX = 16
 """Maximum number of former owners whose requests are deduplicated in one pass. Flushes wait for the pass."""

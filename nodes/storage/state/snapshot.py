@@ -9,27 +9,21 @@ read again, even after flushes. The export for a backup reads the records of som
 from __future__ import annotations
 
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import ExportChunk, StateChunk
+from bus_kv.core.disk import Export, ExportChunk, Load, SnapshotRead, StateChunk
 from bus_kv.knobs import KEY_BYTES_MAX
+from bus_kv.protocol.codec import Position
+from bus_kv.protocol.messages.snapshot import TableName
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, keyspace_in
 from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, up_to, within
-from nodes.storage.state.layout import records_in
+from nodes.storage.state.layout import Scope, records_in
 from nodes.storage.state.values import IS_LARGE, with_large
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.disk import Export, Load, SnapshotRead
-    from bus_kv.protocol.codec import Position
-    from bus_kv.protocol.messages.snapshot import TableName
-    from nodes.storage.state.layout import Scope
 
 SECTION_BYTES = 8 << 20
 SECTION_SEQS = 1024

@@ -15,15 +15,19 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import duckdb
 
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import (
+    Answered,
+    Clients,
     ClientsOf,
     Drop,
     Failed,
@@ -37,9 +41,10 @@ from bus_kv.core.disk import (
     RequestsOf,
     ScanStep,
     Sql,
+    StateEffect,
     StateWrite,
 )
-from bus_kv.core.machine import Checkpointed, FlushStalled, MaintenanceFailed
+from bus_kv.core.machine import Checkpointed, Event, FlushStalled, MaintenanceFailed
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
@@ -50,6 +55,7 @@ from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
 from nodes.storage.sandbox.runner import SqlRunner
 from nodes.storage.state.conversion import convert
 from nodes.storage.state.file import (
+    CanReplay,
     Invalidated,
     NoMemory,
     StateFile,
@@ -66,15 +72,6 @@ from nodes.storage.state.read_transactions import SqlReads
 from nodes.storage.state.retention import Retention
 from nodes.storage.state.values import collect_large
 from nodes.storage.state.views import ScanRefused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from bus_kv.core.disk import Answered, Clients, StateEffect
-    from bus_kv.core.machine import Event
-    from nodes.storage.state.file import CanReplay
-
 
 QUERIES_MAX = 4096
 """Capacity of each reader's queue. Further queries are refused."""

@@ -7,20 +7,17 @@ large. The row's key and version name an entry in `large`, which gives the numbe
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
 
 from bus_kv.protocol.batch import DELETE, EXPIRE
 from nodes.storage.schema import scalar
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from duckdb import DuckDBPyConnection
 
 Version: TypeAlias = tuple[bytes, int, int]
 """(token, epoch, seq)."""

@@ -10,12 +10,16 @@ are derived from its token.
 from __future__ import annotations
 
 import operator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import ShardBounds
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of
+from bus_kv.protocol.sql import Condition, Scan
 from nodes.storage.schema import (
     COUNTED,
     HELD,
@@ -31,15 +35,8 @@ from nodes.storage.schema import (
     within,
 )
 from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
+from nodes.storage.state.layout import StateSegment
 from nodes.storage.state.values import IS_LARGE, with_large
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.protocol.sql import Condition, Scan
-    from nodes.storage.state.layout import StateSegment
 
 PIECE_BYTES = 16 << 20
 PIECE_ROWS = 8 * ROW_GROUP_ROWS
