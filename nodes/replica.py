@@ -95,12 +95,13 @@ class Replica:
 
         Return whether the end of the turn has work to do. It has none after most gets under the lease.
         """
+        # A write is acknowledged before it is applied. So apply first, or a read would miss an acknowledged write.
         if has_work := self.log.commit_seq > self.log.applied_seq or bool(self._deferred):
             self.run_deferred()
         is_read, lease, renew_ns = request.batch.is_read, self._lease, self._lease.renew_ns
         is_get_at_quorum = is_read and request.query is None and request.batch.consistency == "quorum"
         if is_get_at_quorum and request.epoch == lease.epoch and lease.covers_read(self._clock()):
-            # One check is enough, even if the get waits for the disk: it then reads a later committed state.
+            # The lease is checked once. A get that then waits for the disk reads a later state, which is as good.
             self.store.execute(request, partial(self._on_leased_read, request))
             return has_work or not request.is_answered or lease.renew_ns != renew_ns
         refusal = self.not_serving(request.epoch) or (None if is_read else self._overload())

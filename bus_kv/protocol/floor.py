@@ -19,7 +19,7 @@ WRITE_QUORUM_FORMAT = 2
 
 
 def highest_floor(group: Group, map: ShardMap) -> int:
-    """Return the floor of the group's keyspaces that have not lowered it."""
+    """Return the floor that applies unless `min_copies` lowers it: a majority of the replication factor."""
     floor = majority(group.factor)
     if map.format >= WRITE_QUORUM_FORMAT:
         return floor

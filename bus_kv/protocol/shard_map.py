@@ -92,14 +92,14 @@ class Configuration:
         """W, the number of members that have every committed entry."""
         return _quorum(len(self.members), self.copies or 0)
 
-    def intersects_every_majority(self, replicas: Collection[Member]) -> bool:
-        """Return whether `replicas` include n−W+1 members. Without these, the others cannot commit."""
+    def is_seal_quorum(self, replicas: Collection[Member]) -> bool:
+        """Return whether `replicas` include n−W+1 members: one of any W. Without these, the others cannot commit."""
         return sum(member in replicas for member in self.members) > len(self.members) - self.quorum
 
     def can_be_sealed_by(self, replicas: Collection[Member]) -> bool:
         """Return whether these members are enough for a failover."""
         has_primary = self.primary in {member.node for member in replicas}
-        return has_primary or self.intersects_every_majority(replicas)
+        return has_primary or self.is_seal_quorum(replicas)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +112,7 @@ class Group:
     primary: Id
     state: GroupState
     last_active: Configuration | None = None
+    """While the group is RECOVERING: the configuration to seal. `served` gives it in either state."""
     attempts: tuple[Promise, ...] = ()
     """Unfinished attempts since `last_active`."""
     learners: tuple[Member, ...] = ()

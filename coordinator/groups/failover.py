@@ -128,7 +128,7 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     assert group.id not in view.memory.lost_groups, "R10: the map is restored first"
     present = tuple(m for m in last.members if view.is_up(m))
     others = tuple(m for m in present if not (is_requested and m.node == group.primary))
-    if len(others) >= floors_in(group, map)[0]:
+    if len(others) >= min(floors_in(group, map)):
         present = others  # the replaced primary leaves, unless the floor needs it
     if not _can_be_sealed(group, present, map, view):
         return None
@@ -167,7 +167,7 @@ def _keeping_floor(group: Group, members: Members, primary: str, map: ShardMap, 
 
 def _members_to_keep(group: Group, map: ShardMap) -> int:
     """Return the lowest floor of the group's keyspaces, or the number of members if it already has fewer."""
-    return min(floors_in(group, map)[0], len(group.served.members)) if group.served else 0
+    return min(*floors_in(group, map), len(group.served.members)) if group.served else 0
 
 
 def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
@@ -193,7 +193,7 @@ def _can_be_sealed(group: Group, present: Members, map: ShardMap, view: ClusterV
     that primary may have been replaced without knowing it (R10). So every live node must report its map version first.
     """
     last = group.served
-    if last is None or last.intersects_every_majority(present):
+    if last is None or last.is_seal_quorum(present):
         return True
     return last.primary in {m.node for m in present} and not _unheard(map, view)
 
@@ -241,9 +241,9 @@ class Attempt:
         counts only if the attempt started with too few members for that; see `_can_be_sealed`.
         """
         last = self.group.last_active
-        if last is None or last.intersects_every_majority(self.sealed):
+        if last is None or last.is_seal_quorum(self.sealed):
             return True
-        if last.intersects_every_majority(self.group.members):
+        if last.is_seal_quorum(self.group.members):
             return False  # enough members are up, so wait for their promises
         return last.primary in {member.node for member in self.sealed}
 
@@ -516,7 +516,7 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
     for group in map.groups.values():
         last = group.served
         past = last.members if last else ()
-        if last and not last.intersects_every_majority([m for m in past if view.is_up(m)]):
+        if last and not last.is_seal_quorum([m for m in past if view.is_up(m)]):
             nodes |= unheard
         if group.state is not GroupState.ACTIVE:
             nodes |= {m.node for m in past if not (view.is_up(m) or view.is_missing(m))}

@@ -264,6 +264,7 @@ class Requests:
             request.respond(refusal)
             return
         self.operations += len(request.batch.keys)
+        # An impatient request has the writes of many callers. More of them will come, so it may wait for company.
         request.may_gather = request.is_impatient and request.batch.consistency == "quorum"
         if replica.submit(request):
             node.replicas.dirty[group] = replica
@@ -279,7 +280,7 @@ class Requests:
             return
         if log.progress is None or not log.is_active or request.epoch != log.group.epoch:
             return  # `Replica.submit` refuses it
-        group, copies = map.groups.get(log.group.id, log.group), log.progress.copies
+        group, copies = map.groups.get(log.group.id, log.group), log.progress.write_quorum
         if silent := log.progress.silent_members(self._node.now_ns):
             raise ShardUnavailable(below_floor(group, map, copies, silent))
         if copies >= highest_floor(group, map):

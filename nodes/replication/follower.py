@@ -62,8 +62,8 @@ class Follower:
         self.catch_up = CatchUp(log, self.on_fetched)
         self.discarded = Discarded(log, lambda: log.node if log.status in LEADING else self.primary)
         self.primary = self._primary_incarnation = ""
-        self.heard_ns = 0
-        """Arrival time of the primary's latest message."""
+        self.arrived_ns = 0
+        """Arrival time of the primary's latest message, in this node's clock."""
         self.fresh_ns = 0
         """Latest time at which this replica is known to have had every committed entry; 0 after a restart."""
         self._first_ack_ns = 0
@@ -77,7 +77,7 @@ class Follower:
         self._primary_commit = 0
         self._primary_commit_ns = 0
         """A local time at which nothing after `_primary_commit` was committed."""
-        self._primary_clock_ns = 0
+        self._primary_sent_ns = 0
         self._round = 0
         """The primary's latest read-index round."""
         self._early: deque[tuple[Position, list[bytes]]] = deque()
@@ -109,9 +109,9 @@ class Follower:
         else:
             self._matched = max(self._matched, end[1])
         # More entries will probably follow these. Applying them together is cheaper, unless someone waits for them.
-        is_awaited = self.heard_ns < log.watched_until_ns or log.applied_seq < max(log.urgent_seq, log.whole_seq)
+        is_awaited = self.arrived_ns < log.watched_until_ns or log.applied_seq < max(log.urgent_seq, log.whole_seq)
         may_wait = bodies and end and not (is_awaited or log.group.learners)
-        log.apply_ns = (log.apply_ns or self.heard_ns + APPLY_NS) if may_wait else 0
+        log.apply_ns = (log.apply_ns or self.arrived_ns + APPLY_NS) if may_wait else 0
         if is_new_round or self._matched <= log.durable_seq:
             self.acknowledge()  # otherwise `ReplicatedLog.on_durable` acknowledges
 
@@ -139,9 +139,9 @@ class Follower:
         if log.status in LEADING:
             return False
         log.status = Status.FOLLOWING
-        self.primary, self.heard_ns = primary, log.clock()
+        self.primary, self.arrived_ns = primary, log.clock()
         self._primary_incarnation = message.to.get(primary, "")
-        self._primary_clock_ns = max(self._primary_clock_ns, message.at)
+        self._primary_sent_ns = max(self._primary_sent_ns, message.sent_ns)
         return True
 
     def _append(self, previous: Position, bodies: list[bytes]) -> Position | None:
@@ -200,10 +200,10 @@ class Follower:
             log.incarnation,
             match,
             self._round,
-            self._primary_clock_ns,
+            self._primary_sent_ns,
             (self._first_ack_ns, now_ns),
             watched=now_ns < log.watched_until_ns,
-            lease_ms=0 if log.group.learners and log.is_learner else log.lease.grant(self.heard_ns),
+            lease_ms=0 if log.group.learners and log.is_learner else log.lease.grant(self.arrived_ns),
         )
         log.environment.send(self.primary, ack)
         return (log.commit_seq > log.applied_seq and not log.apply_ns) or (self.fresh_ns > 0 and not was_readable)
@@ -211,8 +211,8 @@ class Follower:
     def _track_freshness(self, message: AppendEntries) -> None:
         """Update the record of how fresh and how complete this replica's data is.
 
-        Each side echoes the other's clock (`at`): the primary in `seen`, a backup in `heard`. So a replica learns the
-        age of its data without synchronized clocks.
+        Each side echoes the other's clock: the primary in `seen`, a backup in `primary_sent_ns`. So a replica learns
+        the age of its data without synchronized clocks.
         """
         log = self._log
         first_ack_ns, commit_ns = message.seen.get(log.node, (0, 0))

@@ -144,7 +144,7 @@ class ReplicatedLog(LocalLog):
         assert (group.epoch, group.nonce) == self.promised, "R7: only the promised attempt serves"
         assert self.opened_epoch == group.epoch, "R7: only the replica that opened an epoch serves"
         self.group = self.progress.group = group
-        self.progress.copies, self.progress.begun = group.quorum, group.begun
+        self.progress.write_quorum, self.progress.begun = group.quorum, group.begun
         self.status, self.is_active = Status.ACTIVE, True
         self._row_changed = True  # the ACTIVE record on disk exposes a map store that forgets it (R10)
         self._on_opened = None
@@ -241,7 +241,7 @@ class ReplicatedLog(LocalLog):
         if truncations == self._truncations:  # otherwise `seq` may name a truncated entry
             assert seq >= self.durable_seq, "disk writes complete in order"
             self.durable_seq = seq
-        if self.progress is None:
+        if self.progress is None:  # a backup or a learner
             return self.follower.acknowledge()
         is_opening_durable = self.status is Status.OPENING and self.durable_seq >= self.progress.opening
         if is_opening_durable:
@@ -260,7 +260,7 @@ class ReplicatedLog(LocalLog):
         now_ns = self.clock()
         progress.on_acknowledgement(ack, now_ns)
         if ack.lease_ms:
-            self.lease.on_grant(ack.node, ack.heard, ack.lease_ms)
+            self.lease.on_grant(ack.node, ack.primary_sent_ns, ack.lease_ms)
         return self._commit_and_reply() or progress.keepalive_ns <= now_ns
 
     # ---- 4: commit and reply ----
@@ -269,13 +269,13 @@ class ReplicatedLog(LocalLog):
         """Advance the commit and send the replies that are now safe. Return whether the turn has work to do."""
         progress = self.progress
         assert progress is not None
-        has_replied = False
+        has_work = False
         if self._on_opened is not None and self.opening_has_quorum:
-            on_opened, self._on_opened, has_replied = self._on_opened, None, True
+            on_opened, self._on_opened, has_work = self._on_opened, None, True
             on_opened()
         if not self.is_active:
-            return has_replied
-        # The majority must include the primary (R3). Then this disk alone has every acknowledged write, and the state
+            return has_work
+        # The W members must include the primary (R3). Then this disk alone has every acknowledged write, and the state
         # is never ahead of the local log.
         seq = min(progress.quorum(progress.match), self.durable_seq)
         # An entry of an earlier epoch is not safe just because a majority has it: a log that ends in a later epoch
@@ -283,22 +283,22 @@ class ReplicatedLog(LocalLog):
         if seq >= progress.opening:
             if seq > self.commit_seq:
                 self.mark_committed(seq)
-                has_replied = True  # the entries have to be applied
+                has_work = True  # the entries have to be applied
             if progress.watched:
-                has_replied |= progress.announce(self.commit_seq, self.clock())
+                has_work |= progress.announce(self.commit_seq, self.clock())
         if self._await_disk:
-            has_replied |= self._await_disk.release(self.durable_seq)
+            has_work |= self._await_disk.release(self.durable_seq)
         if self._await_commit and self._await_commit[0].seq <= self.commit_seq:
-            has_replied |= self._await_commit.release(self.commit_seq)
+            has_work |= self._await_commit.release(self.commit_seq)
         if self._await_round:
             round = progress.quorum(progress.rounds)
-            has_replied |= self._await_round.release(self.commit_seq, round)
+            has_work |= self._await_round.release(self.commit_seq, round)
         all_seq = min(self.commit_seq, progress.all(progress.match))
         if all_seq > self.fully_replicated_seq and len(progress.group.members) >= self.members_for_all:
             self.fully_replicated_seq = all_seq
         if self._await_all:
-            has_replied |= self._await_all.release(all_seq, progress.all(progress.rounds))
-        return has_replied
+            has_work |= self._await_all.release(all_seq, progress.all(progress.rounds))
+        return has_work
 
     def mark_committed(self, seq: int) -> None:
         assert seq <= self.durable_seq, "R3: nothing commits without the local disk"
@@ -506,7 +506,7 @@ class Progress:
         self._members = [member.node for member in group.members]
         self.of_members: Callable[[dict[str, int]], tuple[int, ...]] = itemgetter(*self._members, self._members[0])
         """Returns the members' values. The first comes once more at the end, so that the result is always a tuple."""
-        self.copies = group.quorum
+        self.write_quorum = group.quorum
         """W."""
         self._backups = [node for node in self._members if node != log.node]
         self.incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
@@ -514,7 +514,7 @@ class Progress:
         """Node -> seq up to which its durable log equals the primary's."""
         self.rounds = dict.fromkeys(self.incarnations, 0)
         """Node -> latest read-index round that it has confirmed."""
-        self._heard_ns = dict.fromkeys(self.incarnations, 0)
+        self._confirmed_ns = dict.fromkeys(self.incarnations, 0)
         """Node -> send time of the latest message that it has acknowledged."""
         self._clocks: dict[str, tuple[int, int, int]] = {}
         """Node -> (its time in its first acknowledgement, its time in the latest, arrival time of the latest)."""
@@ -595,7 +595,7 @@ class Progress:
         self._pause_ms = self._log.knobs.keepalive_ms
         self.keepalive_ns = min(self.keepalive_ns, now_ns + self._pause_ms * MILLISECOND_NS)
         backups = sorted(self._backups, key=lambda n: (-self.rounds[n], -self.match[n], n))
-        for node in backups[: self.copies - 1]:
+        for node in backups[: self.write_quorum - 1]:
             self._log.environment.send(node, ReadIndex(*self._header(now_ns)))
 
     def _header(self, now_ns: int) -> tuple[str, int, str, str, dict[str, str], int, int, int, int]:
@@ -627,18 +627,18 @@ class Progress:
         node = ack.node
         self.match[node] = max(self.match[node], ack.match)
         self.rounds[node] = max(self.rounds[node], ack.round)
-        self._heard_ns[node] = max(self._heard_ns[node], ack.heard)
+        self._confirmed_ns[node] = max(self._confirmed_ns[node], ack.primary_sent_ns)
         if ack.watched:
             self.watched.add(node)
         elif self.watched:
             self.watched.discard(node)
         if node not in self._clocks:
             self.request_keepalive()  # the replica cannot serve reads until its time is echoed
-        self._clocks[node] = (*ack.at, now_ns)
+        self._clocks[node] = (*ack.own_clock_ns, now_ns)
 
     def quorum(self, values: dict[str, int]) -> int:
         """Return the highest value that W members have reached."""
-        return sorted(self.of_members(values)[:-1])[-self.copies]
+        return sorted(self.of_members(values)[:-1])[-self.write_quorum]  # `of_members` repeats one at the end
 
     def all(self, values: dict[str, int]) -> int:
         """Return the highest value that every member has reached."""
@@ -646,7 +646,7 @@ class Progress:
 
     def confirmed_ns(self, now_ns: int) -> int:
         """Return the latest time at which W members are known to have followed this primary."""
-        return self.quorum({**self._heard_ns, self._log.node: now_ns})
+        return self.quorum({**self._confirmed_ns, self._log.node: now_ns})
 
     def behind(self, seq: int, round: int) -> list[str]:
         """Return the members that have not acknowledged this seq and round."""
@@ -663,11 +663,11 @@ class Progress:
         if now_ns < self._trusted_ns:
             return []
         self.schedule_round(of_all=True)  # a member with a full disk acknowledges only rounds
-        return [node for node in self._backups if self._heard_ns[node] <= since_ns]
+        return [node for node in self._backups if self._confirmed_ns[node] <= since_ns]
 
     def backups_heard_ns(self) -> dict[str, int]:
         """Return the send time of the latest acknowledged message, for each backup that has acknowledged any."""
-        return {node: self._heard_ns[node] for node in self._backups if self._heard_ns[node]}
+        return {node: self._confirmed_ns[node] for node in self._backups if self._confirmed_ns[node]}
 
 
 class Waiting(Struct):

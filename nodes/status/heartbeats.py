@@ -251,7 +251,7 @@ class Suspicions(TimedComponent):
                     else:
                         silent.setdefault(backup, (group, NO_ACKNOWLEDGEMENT))
             elif log.status is Status.FOLLOWING and group in node.map.groups:
-                if node.now_ns - log.follower.heard_ns < timeout_ns:
+                if node.now_ns - log.follower.arrived_ns < timeout_ns:
                     heard.add(log.primary)
                 elif node.map.groups[group].primary == log.primary:
                     silent.setdefault(log.primary, (group, NO_KEEPALIVE))

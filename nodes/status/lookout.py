@@ -68,8 +68,8 @@ class Lookout:
             follower = replica.log.follower
             if replica.log.status is Status.FOLLOWING and (peer := self.peers.get(follower.primary)):
                 followed[follower.primary] = group
-                if follower.heard_ns > peer.heard_ns:
-                    peer.heard_ns, peer.probed_ns = follower.heard_ns, 0
+                if follower.arrived_ns > peer.heard_ns:
+                    peer.heard_ns, peer.probed_ns = follower.arrived_ns, 0
         for id, peer in self.peers.items():
             peer.followed_in = followed.get(id, "") if peer.weights and id not in strays else ""
             silence_ns = node.now_ns - peer.heard_ns

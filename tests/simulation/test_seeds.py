@@ -135,7 +135,7 @@ def freshness_taken_from_the_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup dates its data by the arrival of a message, and a primary always considers its data fresh."""
 
     def fresh_ns(self: ReplicatedLog) -> int:
-        return self.now_ns if self.is_active else self.follower.heard_ns
+        return self.now_ns if self.is_active else self.follower.arrived_ns
 
     monkeypatch.setattr(ReplicatedLog, "fresh_ns", property(fresh_ns))
 

@@ -20,7 +20,7 @@ class Notice(Message):
     group: Id
 
 
-class FromPrimary(Notice, rename={"primary": "from"}):
+class FromPrimary(Notice, rename={"primary": "from", "sent_ns": "at"}):
     epoch: Count
     nonce: Text
     primary: Id
@@ -28,8 +28,8 @@ class FromPrimary(Notice, rename={"primary": "from"}):
     """The incarnation of each replica. A node with another disk ignores the message."""
     round: Count
     """The latest read-index round."""
-    at: Count
-    """The primary's clock, in nanoseconds."""
+    sent_ns: Count
+    """The time of sending, in the primary's clock."""
     fully_replicated: Count
     """The highest seq that has met ALL."""
     begun: Count
@@ -52,7 +52,7 @@ class ReadIndex(FromPrimary, tag="read_index"):
     """Asks a backup to confirm, with an `Ack`, that it has promised no later epoch (R5)."""
 
 
-class Ack(Notice, tag="ack"):
+class Ack(Notice, tag="ack", rename={"primary_sent_ns": "heard", "own_clock_ns": "at"}):
     """Tells the primary how far a replica's disk has its log."""
 
     epoch: Count
@@ -62,14 +62,14 @@ class Ack(Notice, tag="ack"):
     match: Count
     """The seq up to which the replica's durable log equals the primary's."""
     round: Count
-    heard: Count
-    """`round` and `at` of the primary's latest message."""
-    at: tuple[Count, Count]
+    primary_sent_ns: Count
+    """These two echo the primary's latest message, so the time is in the primary's clock."""
+    own_clock_ns: tuple[Count, Count]
     """The replica's clock at its first acknowledgement, and now."""
     watched: bool = False
     """Whether the replica serves watches, and so wants to learn of commits early."""
     lease_ms: Count = 0
-    """The read lease that the replica grants, from the arrival of the message `heard` (RL1)."""
+    """The read lease that the replica grants, from the arrival of that message (RL1)."""
 
 
 class Here(Notice, tag="here"):

@@ -54,7 +54,7 @@ def lease_begins_at_the_acknowledgement(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(
         ReplicatedLog,
         "on_acknowledgement",
-        lambda self, ack: on_acknowledgement(self, structs.replace(ack, heard=self.now_ns)),
+        lambda self, ack: on_acknowledgement(self, structs.replace(ack, primary_sent_ns=self.now_ns)),
     )
 
 
@@ -95,7 +95,7 @@ def a_sealed_member_still_grants(monkeypatch: pytest.MonkeyPatch) -> None:
         log = self._log
         if message.epoch >= log.epoch:
             return follow(self, message)
-        ack = Ack(message.group, message.epoch, message.nonce, log.node, log.incarnation, 0, 0, message.at, (0, 0))
+        ack = Ack(message.group, message.epoch, message.nonce, log.node, log.incarnation, 0, 0, message.sent_ns, (0, 0))
         ack.lease_ms = log.lease.grant(log.now_ns)
         log.environment.send(message.primary, ack)
         return False

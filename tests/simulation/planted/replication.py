@@ -74,10 +74,10 @@ def commits_without_the_primary_s_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 def any_single_member_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any single member can be sealed alone, not only the former primary."""
 
-    def intersects_every_majority(self: Configuration, promised: Collection[Member]) -> bool:
+    def is_seal_quorum(self: Configuration, promised: Collection[Member]) -> bool:
         return any(member in promised for member in self.members)
 
-    monkeypatch.setattr(Configuration, "intersects_every_majority", intersects_every_majority)
+    monkeypatch.setattr(Configuration, "is_seal_quorum", is_seal_quorum)
 
 
 def replicas_before_a_recovery_count(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -87,7 +87,7 @@ def test_the_last_active_configuration_is_sealed_not_an_unfinished_attempt() -> 
 
 
 @pytest.mark.parametrize(("members", "enough"), [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
-def test_the_seal_quorum_intersects_every_majority(members: int, enough: int) -> None:
+def test_the_seal_quorum_is_seal_quorum(members: int, enough: int) -> None:
     group = role_changes.reconfigured(group_of(members), Roles(MEMBERS[:members], "n1"), 6, "t6")
     attempt = Attempt(group, 0, 0)
     for i, member in enumerate(group.members):
@@ -657,7 +657,7 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
     ("plant", "story"),
     [
         (planted.seals_the_pending_attempt, test_the_last_active_configuration_is_sealed_not_an_unfinished_attempt),
-        (planted.too_few_sealed, lambda: test_the_seal_quorum_intersects_every_majority(3, 2)),
+        (planted.too_few_sealed, lambda: test_the_seal_quorum_is_seal_quorum(3, 2)),
         (
             planted.any_single_member_is_sealed,
             lambda: test_without_a_majority_sealing_the_old_primary_is_enough(1, False),

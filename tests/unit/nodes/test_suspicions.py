@@ -30,7 +30,7 @@ def node_with(*groups: str) -> NodeMachine:
         replica = node.membership.new_replica(record)
         replica.log.promise(1, "t")
         replica.log.status = Status.FOLLOWING
-        replica.log.follower.primary, replica.log.follower.heard_ns = "n1", SECOND_NS
+        replica.log.follower.primary, replica.log.follower.arrived_ns = "n1", SECOND_NS
     return node
 
 
@@ -52,7 +52,7 @@ def test_a_primary_is_suspected_once_for_all_its_groups() -> None:
 
 def test_keepalives_of_one_group_are_enough() -> None:
     node = node_with("g1", "g2")
-    node.replicas.use("g2").log.follower.heard_ns = 2 * SECOND_NS
+    node.replicas.use("g2").log.follower.arrived_ns = 2 * SECOND_NS
     assert suspected(node, SECOND_NS + TIMEOUT_NS) == []
 
 
@@ -70,7 +70,7 @@ def test_a_backup_that_acknowledges_nothing_is_suspected_by_its_primary() -> Non
     log.open(group, 0)
     assert log.progress is not None
     log.status, log.is_active = Status.ACTIVE, True
-    ack = Ack("g1", *log.promised, "n1", "i1", match=1, round=0, heard=SECOND_NS, at=(1, 1))
+    ack = Ack("g1", *log.promised, "n1", "i1", match=1, round=0, primary_sent_ns=SECOND_NS, own_clock_ns=(1, 1))
     log.progress.on_acknowledgement(ack, SECOND_NS)
     assert suspected(node, SECOND_NS + TIMEOUT_NS - 1) == []
     assert suspected(node, SECOND_NS + TIMEOUT_NS) == ["bkv.event.suspect.n1"]
