@@ -50,9 +50,8 @@ class CoordinatorContext:
         self.timers: Timers[Callable[[], None]] = Timers()
         self.dropped = Dropped()
         self.next_correlation = count(1).__next__
-        self.calls = NodeCalls(self, config.subjects, FORGET_AFTER_NS)
-        self.on_unreachable = on_unreachable
-        """Clients do not contact a primary that is still opening, so they would not report it."""
+        # Clients do not contact a primary that is still opening, so they would not report that it is unreachable.
+        self.calls = NodeCalls(self, config.subjects, FORGET_AFTER_NS, on_unreachable)
 
     def add_effect(self, *effects: Effect) -> None:
         self.effects += effects

@@ -25,7 +25,7 @@ from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX, Refused
+from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
 from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
 from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
 from bus_kv.subjects import Subjects
@@ -207,9 +207,6 @@ class Context:
     def next_correlation(self) -> int:
         self._correlation += 1
         return self._correlation
-
-    def on_unreachable(self, node: str) -> None:
-        self.calls.give_up(node, Refused("it is not running"))
 
     def reply(self, message: Received, body: bytes, headers: dict[str, str] | None = None) -> None:
         if message.reply:

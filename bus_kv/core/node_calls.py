@@ -31,10 +31,10 @@ class Server(Protocol):
     def next_correlation(self) -> int: ...
     def add_effect(self, effect: Effect, /) -> None: ...
     def drop(self, kind: str, error: BusKVError, /) -> None: ...
-    def on_unreachable(self, node: str, /) -> None:
-        """NATS has reported that nobody listens on the inbox of this node."""
 
 
+REQUESTS_MAX = 50_000
+"""Upper bound of the requests that await a reply. Any client can cause some, so the oldest are dropped."""
 NO_ANSWER = Refused("it does not answer")
 """What `NodeCalls.call` passes on after a timeout. Compare with `is`."""
 
@@ -57,8 +57,19 @@ class NodeCalls:
     MalformedRequest for a reply that makes no sense. Such replies are counted and dropped.
     """
 
-    def __init__(self, server: Server, subjects: Subjects, forget_after_ns: int) -> None:
-        """A reply that takes longer than `forget_after_ns` may be ignored. Some never arrive."""
+    def __init__(
+        self,
+        server: Server,
+        subjects: Subjects,
+        forget_after_ns: int,
+        on_unreachable: Callable[[str], None] | None = None,
+    ) -> None:
+        """A reply that takes longer than `forget_after_ns` may be ignored. Some never arrive.
+
+        If NATS reports that nobody listens on a node's inbox, a `call` ends at once. With `on_unreachable` it waits for
+        its timeout instead, and that function gets the node, so that a failure detector can decide meanwhile.
+        """
+        self._on_unreachable = on_unreachable
         self._server, self._subjects, self._forget_after_ns = server, subjects, forget_after_ns
         self._sent: dict[int, _Sent] = {}
         """By correlation, oldest first."""
@@ -70,6 +81,8 @@ class NodeCalls:
         server, sent = self._server, self._sent
         for late in [*takewhile(lambda c: sent[c].at_ns + self._forget_after_ns <= server.now_ns, sent)]:
             del sent[late]
+        if len(sent) >= REQUESTS_MAX:
+            del sent[next(iter(sent))]
         correlation = server.next_correlation()
         sent[correlation] = _Sent(server.now_ns, on_body)
         server.add_effect(SendRequest(correlation, self._subjects.node_inbox(node), body))
@@ -88,6 +101,8 @@ class NodeCalls:
                 on_done(reply)
 
         def on_body(body: bytes | None) -> None:
+            if body is None and self._on_unreachable is None:
+                end(Refused("it is not running"))
             try:
                 self._on_body(node, request, end, body)
             except MalformedRequest:
@@ -96,11 +111,11 @@ class NodeCalls:
 
         self.send(node, encode(request), on_body)
 
-    def give_up(self, node: str, outcome: Refused = NO_ANSWER) -> None:
+    def give_up(self, node: str) -> None:
         """End the calls to a node now, because their timeouts are certain."""
         for timed in self.timers.items():
             if timed.node == node and self.timers.stop(timed.number):
-                timed.on_done(outcome)
+                timed.on_done(NO_ANSWER)
 
     @property
     def is_busy(self) -> bool:
@@ -122,7 +137,8 @@ class NodeCalls:
 
     def _on_body(self, node: str, request: NodeRequest[R], on_reply: Reply[R], body: bytes | None) -> None:
         if body is None:
-            self._server.on_unreachable(node)
+            if self._on_unreachable is not None:
+                self._on_unreachable(node)
         elif isinstance(reply := decode(body, replies_to(request.__class__)), Large):
             self._fetch(reply, b"", partial(self._on_body, node, request, on_reply))
         else:

@@ -120,11 +120,11 @@ class HandOver(NamedTuple):
     """The transfer of token ranges and their data between two groups. A group has one hand-over at a time, so the
     numbers ascend in its log."""
 
-    number: Count = 0
-    giver: Text = ""
-    taker: Text = ""
-    ranges: Ranges = NO_TOKENS
-    epoch: Count = 0
+    number: Count
+    giver: Text
+    taker: Text
+    ranges: Ranges
+    epoch: Count
     """Epoch of the loss in the giver's log; 0 until the loss is logged."""
 
     @property
@@ -133,7 +133,7 @@ class HandOver(NamedTuple):
         return f"{self.number}/{self.epoch}"
 
 
-NO_HAND_OVER = HandOver()
+NO_HAND_OVER = HandOver(0, "", "", NO_TOKENS, 0)
 
 
 class RangesChange(NamedTuple):
@@ -142,7 +142,7 @@ class RangesChange(NamedTuple):
     version: Count
     lose: Ranges
     gain: Ranges
-    hand_over: HandOver = NO_HAND_OVER
+    hand_over: HandOver
     """The hand-over that the loss or gain belongs to. Without one, lost ranges are deleted and gained ranges start
     empty."""
 

@@ -255,7 +255,7 @@ class HandOverDriver:
         for shards in hand_overs(map):
             first, key = shards[0], hand_over_key(shards[0], map)
             progress = view.work.hand_overs[key] = known.get(key) or HandOverProgress(
-                HandOver(first.number, first.group, first.taker, map.ranges_of(shards))
+                HandOver(first.number, first.group, first.taker, map.ranges_of(shards), epoch=0)
             )
             progress.waited_ns = now_ns - progress.lost_ns if progress.loss else 0
             if not progress.is_gained:

@@ -323,7 +323,7 @@ class HandOvers(TimedComponent):
 def _lose_stale_rows(replica: Replica, gain: RangesChange) -> None:
     """Lose the rows that a recovered replica still has in a gained range: the part is newer."""
     if stale := replica.store.ranges.end & gain.gain:
-        replica.store.change_ranges(RangesChange(gain.version, stale, NO_TOKENS))
+        replica.store.change_ranges(RangesChange(gain.version, stale, NO_TOKENS, NO_HAND_OVER))
 
 
 def check_given(group: Group, batch: Batch, map: ShardMap) -> None:

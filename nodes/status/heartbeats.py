@@ -103,10 +103,12 @@ class Presence(TimedComponent):
 
         def on_body(id: str, body: bytes | None) -> None:
             awaited.remove(id)
-            if body is not None and not node.ignores(beat := decode_heartbeat(body)):
-                beats[id] = beat
-            if not awaited and beats is self._roll_beats:
-                self._end_roll()
+            try:
+                if body is not None and not node.ignores(beat := decode_heartbeat(body)):
+                    beats[id] = beat
+            finally:
+                if not awaited and beats is self._roll_beats:
+                    self._end_roll()
 
         for id in awaited:
             node.calls.send(id, HEARTBEAT_REQUEST, partial(on_body, id))

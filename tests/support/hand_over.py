@@ -12,7 +12,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.messages.shards import KeyCount
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, token_range
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges, token_range
 from bus_kv.protocol.shard_map import Group, Shard, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
@@ -65,7 +65,7 @@ class Cluster:
                 version, lose, gain, _ = order_for(group, self.map).change
                 ranges = (self.logs.get(group.id, NO_TOKENS) - lose) | gain
                 self.logs[group.id] = ranges
-                history, handed = (generation_of(group, self.map), self.handed.get(group.id, HandOver()))
+                history, handed = (generation_of(group, self.map), self.handed.get(group.id, NO_HAND_OVER))
                 self.view.work.confirmed[group.id] = Confirmed(history, version, ranges, handed)
 
     def settle(self) -> None:

@@ -83,13 +83,13 @@ class Suspected(Struct):
 class Timeline(Struct, kw_only=True, omit_defaults=True):
     """A failover so far, as the active coordinator publishes it. The state "normal" withdraws a suspicion."""
 
-    old_primary: Text
+    old_primary: Id
     suspected: Suspected | None = None
     cause: str = ""
     times_ms: Annotated[dict[TimelineStep, SpanMs], Meta(min_length=1)]
     positions: dict[Text, Position] | None = None
     """The ends of the members' logs in their last heartbeats."""
-    new_primary: Text | None = None
+    new_primary: Id | None = None
     choice: str = ""
     """Why `new_primary` was chosen."""
     members: list[Text] = []

@@ -47,7 +47,7 @@ async def operations_show(
     Coordinators keep the last five failovers of each group and the last 100 other operations.
 
     - `bus-kv operations show move-g1`
-    - `bus-kv operations show failover-g1`
+    - `bus-kv operations show takeover-g1`
     """
     found = (await call.admin("operations", {"id": id}))["operations"]
     if not found:

@@ -15,7 +15,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DELETE, GET, PUT, Batch, BatchReply
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.logged import read_write
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, RangesChange
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, RangesChange
 from nodes.kv import dedup
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
@@ -106,7 +106,7 @@ class Primary(Alone):
 @pytest.fixture
 def primary(tmp_path: Path) -> Iterator[Primary]:
     primary = Primary(State(tmp_path / "state"))
-    primary.change(RangesChange(1, NO_TOKENS, WHOLE))
+    primary.change(RangesChange(1, NO_TOKENS, WHOLE, NO_HAND_OVER))
     yield primary
     primary.state.store.close()
 

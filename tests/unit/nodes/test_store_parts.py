@@ -11,7 +11,7 @@ from bus_kv.core.disk import Flush
 from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges, RangesChange
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
@@ -70,7 +70,7 @@ class Side(Alone):
 def sides() -> tuple[Side, Side]:
     recovered, part = Recovered(), Group()
     giver, taker = Side(recovered, part), Side(recovered, part)
-    giver.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE))
+    giver.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE, NO_HAND_OVER))
     giver.work()
     return giver, taker
 

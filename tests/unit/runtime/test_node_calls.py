@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.machine import Responded
-from bus_kv.core.node_calls import NO_ANSWER, NodeCalls
+from bus_kv.core.node_calls import NO_ANSWER, REQUESTS_MAX, NodeCalls
 from bus_kv.protocol.codec import decode_cbor
 from bus_kv.protocol.messages.base import Large, Piece, Refused, encode
 from bus_kv.protocol.messages.shards import CountKeys, KeyCount, Middle
@@ -21,12 +21,12 @@ REQUEST, COUNT = CountKeys("g1", ALL_TOKENS), KeyCount(5)
 
 
 class Server:
-    def __init__(self) -> None:
+    def __init__(self, has_detector: bool = True) -> None:
         self.now_ns = 0
         self.sent: list[Any] = []
         self.problems: list[str] = []
         self.replies: list[KeyCount | Refused] = []
-        self.calls = NodeCalls(self, Subjects(), forget_after_ns=100)
+        self.calls = NodeCalls(self, Subjects(), 100, self.on_unreachable if has_detector else None)
 
     def next_correlation(self) -> int:
         return len(self.sent)
@@ -68,14 +68,31 @@ def test_a_call_ends_exactly_once() -> None:
         server.calls.call(node, REQUEST, server.replies.append, timeout_ns=10)
     server.answer(encode(COUNT), 0)
     server.answer(b"junk", 1)
-    server.calls.give_up("n3", Refused("down"))
+    server.calls.give_up("n3")
     server.calls.on_deadline(9)
     assert server.calls.is_busy
     server.calls.on_deadline(10)
     server.answer(encode(COUNT), 2)
     server.answer(encode(COUNT), 3)
-    assert server.replies == [COUNT, Refused("its reply is malformed"), Refused("down"), NO_ANSWER]
+    assert server.replies == [COUNT, Refused("its reply is malformed"), NO_ANSWER, NO_ANSWER]
     assert not server.calls.is_busy
+
+
+@pytest.mark.parametrize(("has_detector", "replies"), [(False, [Refused("it is not running"), COUNT]), (True, [COUNT])])
+def test_no_responders_ends_at_most_its_own_call(has_detector: bool, replies: list) -> None:
+    server = Server(has_detector)
+    for _ in range(2):
+        server.calls.call("n1", REQUEST, server.replies.append, timeout_ns=10)
+    server.answer(None, 0)
+    server.answer(encode(COUNT), 1)
+    assert server.replies == replies
+
+
+def test_a_flood_of_requests_drops_the_oldest() -> None:
+    server = Server()
+    for _ in range(REQUESTS_MAX + 1):
+        server.calls.send("n1", b"", lambda _body: None)
+    assert [server.answer(None, request) for request in (0, 1)] == [False, True]
 
 
 def test_requests_without_a_reply_are_forgotten() -> None:
