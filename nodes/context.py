@@ -159,7 +159,7 @@ class Context:
         """Call `on_durable` when everything that this turn appends is on disk."""
         self._after_append.append(on_durable)
 
-    def forget_replica(self, group: str, keep_entries: bool = False) -> None:
+    def forget_replica(self, group: str, keep_entries: bool) -> None:
         """Delete a replica from the log at the end of the turn."""
         (self._set_aside if keep_entries else self._deleted).append(group)
 
@@ -208,9 +208,9 @@ class Context:
         self._correlation += 1
         return self._correlation
 
-    def reply(self, message: Received, body: bytes, headers: dict[str, str] | None = None) -> None:
+    def reply(self, message: Received, body: bytes) -> None:
         if message.reply:
-            self._effects.append(Publish(message.reply, body, headers))
+            self._effects.append(Publish(message.reply, body))
 
     # ---- the groups ----
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from bus_kv.runtime.driver import Driver
 from nodes.node import NodeMachine
 from nodes.replica import Replica
-from nodes.status import reports as views
+from nodes.status import reports
 from nodes.storage.log import NodeLog
 from nodes.storage.state.store import StateStore
 from observability import catalogue as c
@@ -37,8 +37,8 @@ def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateSto
     yield c.CACHE_SIZE, sum([replica.store.table.cache_bytes for replica in replicas]), ()
     for replica in replicas:
         yield from _replica(replica)
-    yield c.UNSERVED, views.unserved_shards(machine), ()
-    yield c.MISSING, views.missing_replicas(machine), ()
+    yield c.UNSERVED, reports.unserved_shards(machine), ()
+    yield c.MISSING, reports.missing_replicas(machine), ()
     node = machine.map.nodes.get(machine.config.id)
     yield c.CLOCK_OFFSET, (node.clock_ahead_ms if node else 0) / 1000, ()
     yield c.DISK_STALLED, int(bool(machine.trouble)), ()

@@ -75,7 +75,7 @@ from nodes.replica import Replica
 from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
-from nodes.status import reports as views
+from nodes.status import reports
 from nodes.status.heartbeats import Beats, Presence, Suspicions
 from nodes.status.map_reader import MapReader
 
@@ -273,7 +273,7 @@ class NodeMachine(Context):
                 subject = self.config.subjects.group_replicate(replica.id)
                 self._effects.append(Publish(subject, encode_cbor(to_wire(message))))
             if log.is_active and replica.store.locks:
-                self._transactions.watch(replica)
+                self._transactions.watch(replica.id)
             is_readable = log.follower.fresh_ns > 0 and log.applied_seq >= log.whole_seq
             role = (self.is_running, log.status, log.promised, log.group, is_readable)
             if role != replica.role:
@@ -397,22 +397,16 @@ class NodeMachine(Context):
             return
         if isinstance(request, InfoRequest):
             self._describe_cluster(request, scope, reply)
-            return
-        if isinstance(request, SliceRequest):
+        elif isinstance(request, SliceRequest):
             self._slices.fetch(request, reply_to.codec, reply)
-            return
-        if isinstance(request, ChangesRequest):
+        elif isinstance(request, ChangesRequest):
             self._watches.start(request, reply_to)
-            return
-        if isinstance(request, SqlRequest):
+        elif isinstance(request, SqlRequest):
             self.sql.start(request, reply_to.codec, reply, trace)
-            return
-        if isinstance(request, DataRequest) and request.piece is not None:
-            whole = self._uploads.take(request, reply, scope.keyspace if scope else "")
-            if whole is None:
-                return
-            request = whole
-        self.gateway.start(request, self.now_ns, reply, trace)
+        elif not isinstance(request, DataRequest) or request.piece is None:
+            self.gateway.start(request, self.now_ns, reply, trace)
+        elif whole := self._uploads.take(request, reply, scope.keyspace if scope else ""):
+            self.gateway.start(whole, self.now_ns, reply, trace)
 
     def _describe_cluster(self, request: InfoRequest, scope: SubjectScope | None, reply: Reply) -> None:
         def on_map(map: PublicMap | BusKVError) -> None:
@@ -420,15 +414,12 @@ class NodeMachine(Context):
 
         if request.verb == "health":
             self.check_health(self.now_ns, lambda h: reply(h if isinstance(h, BusKVError) else unshaped(h)))
-            return
-        if request.verb == "samples":
-            reply(views.samples(self, request.since_s))
-            return
-        if request.verb == "stats":
-            stats = views.stats(self, self.suspicions.shown())
+        elif request.verb == "samples":
+            reply(reports.samples(self, request.since_s))
+        elif request.verb == "stats":
+            stats = reports.stats(self, self.suspicions.shown())
             reply(unshaped(scope.filter_stats(stats, self.map) if scope else stats))
-            return
-        if request.cached:
+        elif request.cached:
             on_map(self.map.public())
         else:
             self._map_reader.read(on_map)
@@ -446,7 +437,7 @@ class NodeMachine(Context):
             nonlocal trouble, beats
             trouble, beats = (result, beats) if isinstance(result, str) else (trouble, result)
             if trouble is not None and beats is not None:
-                reply(views.health(self, self.gateway.peers.silent_groups, trouble, beats))
+                reply(reports.health(self, self.gateway.peers.silent_groups, trouble, beats))
 
         self._map_reader.check(take)
         self._presence.call_roll(take)
@@ -520,7 +511,7 @@ class NodeMachine(Context):
         self._watches.on_map(old, map)
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
-            self.warn(f"this node {views.clock_trouble(own) or 'has the correct time again'}")
+            self.warn(f"this node {reports.clock_trouble(own) or 'has the correct time again'}")
 
     # ---- heartbeats ----
 

@@ -67,11 +67,9 @@ class PayloadLimits:
         reasons = [f"{PAYLOAD_REASON} differs: {listed}"] if len(ids) > 1 else []
         if ids and min(ids) < MAX_PAYLOAD_BYTES_MIN:
             reasons.append(f"{PAYLOAD_REASON} is below {MAX_PAYLOAD_BYTES_MIN} bytes: {listed}")
-        return (
-            reasons
-            + [
-                f"{PAYLOAD_REASON} of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
-                for id, beat in sorted(beats.items())
-                if beat.oversized_bytes
-            ][:1]
-        )
+        oversized = [
+            f"{PAYLOAD_REASON} of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
+            for id, beat in sorted(beats.items())
+            if beat.oversized_bytes
+        ]
+        return reasons + oversized[:1]

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import bus_kv
-from bus_kv.core.disk import Mark, ReplicaRow
+from bus_kv.core.disk import Clients, Mark, ReplicaRow
 from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt, Span
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
@@ -176,21 +176,18 @@ class NodeProcess:
             self._state.keep_only({row.group for row in self._log.replicas()})
             marks, clients = self._state.marks(), self._state.clients()
             self._machine.parts.update({n: m for n, m in marks.items() if is_part(n) and m.last})
-            document = self._log.map()
-            if document is not None:
+            if (document := self._log.map()) is not None:
                 self._machine.restore_map(document)
             for row in self._log.replicas():
-                mark = marks.get(row.group, Mark())
-                self._restore_replica(row, Recovered(mark, clients.get(row.group, ())))
+                self._restore_replica(row, marks.get(row.group, Mark()), clients.get(row.group, ()))
                 _check_parts(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(f"the log {self._log.path} is damaged ({error}); {START_EMPTY}") from None
 
-    def _restore_replica(self, row: ReplicaRow, recovered: Recovered) -> None:
-        mark = recovered.mark
+    def _restore_replica(self, row: ReplicaRow, mark: Mark, clients: Clients) -> None:
         _check_end(self._log, row, mark)
         _check_start(self._log, row.group, mark)
-        replica = self._machine.membership.restore(row, recovered)
+        replica = self._machine.membership.restore(row, Recovered(mark, clients))
         for entry in self._log.entries(row.group, after=mark.last):
             replica.log.replay(entry)
         if self._log.has_discarded(row.group):

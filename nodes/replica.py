@@ -308,10 +308,10 @@ class Replica:
             return
         on_page = partial(self._on_page, request, level, store.ranges.losses)
         if isinstance(query, HistoryRequest):
-            if not store.ranges.served.has(query.key):
+            if store.ranges.served.has(query.key):
+                self._scans.history(query, on_page)
+            else:
                 request.respond(outside(self.id))
-                return
-            self._scans.history(query, on_page)
             return
         assert query.end is not None, "a range of tokens has an end"
         wanted = Ranges.of([(query.start, query.end)])
@@ -321,17 +321,14 @@ class Replica:
             if wanted & store.ranges.imported and not store.flusher.is_awaited:
                 store.flusher.barrier(lambda: None)  # a restore has sent its last chunk
             request.respond(outside(self.id))
-            return
-        if query.export:
+        elif query.export:
             self._scans.export(query, on_page)
-            return
-        if level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
+        elif level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
             request.respond(held_by_another())
-            return
-        if query.erase is not None:
+        elif query.erase is not None:
             self._find_keys(request, query, wanted.pairs)
-            return
-        self._scans.scan(query, on_page, request.deadline_ns)
+        else:
+            self._scans.scan(query, on_page, request.deadline_ns)
 
     def _on_page(self, request: Request, level: str, losses: int, page: GroupReply | BusKVError) -> None:
         """Send a page once the lease or a round confirms the epoch (R5). `losses` is the count before the read."""
@@ -441,8 +438,8 @@ class Replica:
             ranges = self.store.ranges
             if ranges.stale & (ranges.committed | ranges.handed.ranges):
                 self.store.flusher.barrier(partial(on_done, None))
-                return
-            on_done(None)
+            else:
+                on_done(None)
 
         deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
         self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[1])

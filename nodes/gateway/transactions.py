@@ -60,7 +60,6 @@ from nodes.gateway.gateway import Gateway
 from nodes.gateway.read_transactions import ReadOnlyTransactions
 from nodes.kv.request import Request
 from nodes.kv.write import not_kept
-from nodes.replica import Replica
 
 GroupId: TypeAlias = tuple[str, int]
 """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
@@ -130,7 +129,7 @@ class Transactions(TimedComponent):
     """Drives transactions, and finishes the abandoned ones of the groups whose primary is this node.
 
     `start` replies exactly once. Nothing here is durable: holds and decisions are in the groups' logs, so the loss of
-    this node loses no outcome. For that, the node must call `watch` for each replica that has changed.
+    this node loses no outcome. For that, the node must call `watch` for each primary that has locks.
     """
 
     def __init__(self, node: Context, gateway: Gateway) -> None:
@@ -443,10 +442,9 @@ class Transactions(TimedComponent):
 
     # ---- recovery: primaries finish abandoned transactions ----
 
-    def watch(self, replica: Replica) -> None:
-        """Schedule a recovery check if the replica is a primary with holds or decisions."""
-        if replica.store.locks and replica.log.is_active:
-            self.timers.start_once(replica.id, self._node.now_ns + HOLD_TIMEOUT_NS)
+    def watch(self, group: str) -> None:
+        """Schedule a recovery check for a group whose primary is here and has holds or decisions."""
+        self.timers.start_once(group, self._node.now_ns + HOLD_TIMEOUT_NS)
 
     def _recover(self, group: str, now_ns: int) -> None:
         replica = self._node.replicas.use_primary(group)

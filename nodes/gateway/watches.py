@@ -248,16 +248,12 @@ class Watches:
         if read.values and read.segments[0].point is None and not answer.changes:
             answer = structs.replace(answer, lag_ms=1)  # an empty page does not mean that nothing has changed
         if answer.changes or answer.lag_ms:
-            poll.cursor = replace(poll.cursor, turn=self._next_turn(poll))
+            answered = len(poll.swept) + 1  # the next poll begins with the leg after this one
+            poll.cursor = replace(poll.cursor, turn=(poll.cursor.turn + answered) % (answered + len(poll.legs)))
             self._reply(poll, answer)
             return
         poll.swept.append((read.group, member, answer.segments))
         self._read_next(poll)
-
-    def _next_turn(self, poll: _Poll) -> int:
-        """Return the turn of the leg after the one that has just answered."""
-        legs = len(poll.swept) + 1 + len(poll.legs)
-        return (poll.cursor.turn + len(poll.swept) + 1) % legs
 
     def _fail(self, poll: _Poll, reason: str) -> None:
         """Sweep again with another member. A group that stays unreadable ends the poll, so the client hears of it."""

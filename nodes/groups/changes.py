@@ -84,20 +84,19 @@ class Feeds:
             return
         if len(points) == len(read.segments):
             self._watch(replica)
-        if len(points) == len(read.segments) and max(points)[:2] <= replica.log.tail.base:
-            replica.changes.read(read, partial(self._on_changes, replica, read, respond))
-            return
+            if max(points)[:2] <= replica.log.tail.base:
+                replica.changes.read(read, partial(self._on_changes, replica, read, respond))
+                return
         self._read_primary(replica, read, respond)
 
     def _on_changes(self, replica: Replica, read: Read, respond: Respond, result: KeyChanges | BusKVError) -> None:
         if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
             respond(NotPrimary(f"this node has left group {replica.id}"))
-            return
-        if isinstance(result, KeyChanges) and result.lost and result.since is None:
+        elif isinstance(result, KeyChanges) and result.lost and result.since is None:
             # A replica that lags behind a loss does not know the positions of later owners.
             self._read_primary(replica, read, respond)
-            return
-        respond(result)
+        else:
+            respond(result)
 
     def _read_primary(self, replica: Replica, read: Read, respond: Respond) -> None:
         """Answer a read that needs the newest position: the start of a watch, or a point that may be lost."""
@@ -201,8 +200,7 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
             )
             for i in page["items"]
         ]
-        segments = [done._replace(point=request.read_at), *rest]
-        respond(KeyChanges(values, segments, 0))
+        respond(KeyChanges(values, [done._replace(point=request.read_at), *rest], 0))
 
     scan = ScanRequest("", "quorum", *tokens, read.limit, keys_only=read.keys_only)
     if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):

@@ -15,17 +15,18 @@ discarded. `bus-kv oplog --outcome rolled_back` lists those that the group has l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from bus_kv.core.disk import DiskQuery, Drop, Failed, Load, Mark, ReplicaRow, Result, SaveRecords
+from bus_kv.core.disk import Clients, DiskQuery, Drop, Failed, Load, Mark, ReplicaRow, Result, SaveRecords
 from bus_kv.core.machine import Note, Publish
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import TraceContext
+from bus_kv.protocol.messages.base import bind
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, group_from_document
 from nodes.context import Context, TimedComponent
 from nodes.groups.snapshot import Snapshots
@@ -98,7 +99,7 @@ class Membership(TimedComponent):
         node.replicas.put(replica)
         return replica
 
-    def replace(self, old: Replica, mark: Mark, clients: Sequence[tuple[str, int]], base_seq: int) -> Replica:
+    def replace(self, old: Replica, mark: Mark, clients: Clients, base_seq: int) -> Replica:
         """Replace a replica with one that has an empty log. `mark` describes its state on disk."""
         old.log.fail_waiting("the replica is being replaced")
         replica = self.new_replica(old.log.group, Recovered(mark, clients))
@@ -162,7 +163,8 @@ class Membership(TimedComponent):
             self.timers.stop(group)
             log.step_down("the group is deleted")
             if map.has_recovered_without(group, log.epoch):
-                self._set_aside(SaveRecords(group, {k.prefix: name for name, k in map.keyspaces.items()}))
+                keyspaces = {keyspace.prefix: name for name, keyspace in map.keyspaces.items()}
+                self._node.query_disk(SaveRecords(group, keyspaces), bind(self._on_saved, group))
             else:
                 self._delete(group, f"group {group} is deleted; deleting the local replica")
 
@@ -172,9 +174,6 @@ class Membership(TimedComponent):
             for group, replica in self._node.replicas.items()
             if group not in self._deleting and map.has_deleted(group, replica.log.epoch)
         ]
-
-    def _set_aside(self, query: SaveRecords) -> None:
-        self._node.query_disk(query, lambda paths: self._on_saved(query.group, paths))
 
     def _on_saved(self, group: str, paths: list[str] | Failed) -> None:
         if isinstance(paths, Failed):
@@ -190,7 +189,7 @@ class Membership(TimedComponent):
         node = self._node
         node.replicas.remove(group)
         node.forget_replica(group, keep_entries)
-        node.when_durable(lambda: node.query_disk(Drop(group), lambda failure: self._on_dropped(group, failure)))
+        node.when_durable(lambda: node.query_disk(Drop(group), bind(self._on_dropped, group)))
         node.add_effect(Note(note))
 
     def _on_dropped(self, group: str, failure: Failed | None) -> None:

@@ -199,8 +199,7 @@ class Requests:
             batch.numbers, batch.indexes = [number] * len(batch), [*range(len(batch))]
             batch.traces = [(0, len(batch), trace)] if trace else []
             reply_to.ops = (batch, node.map.shard_ids(keyspace, batch.keys))
-            request = Request(batch, batch.encode(), epoch, deadline_ns, self.reply, reply_to)
-            return group, keyspace, request
+            return group, keyspace, Request(batch, batch.encode(), epoch, deadline_ns, self.reply, reply_to)
 
         query: ShardRequest
         if "receipt" in fields:
@@ -217,8 +216,8 @@ class Requests:
             node.fetch_map()
             raise WrongShard(f"keyspace {keyspace} was replaced; read the map")
         query.consistency = level
-        request = Request.for_query(query, fields["epoch"], deadline_ns, self.reply, trace)
-        request.reply_to = reply_to
+        request = Request.for_query(query, fields["epoch"], deadline_ns, self.reply)
+        request.reply_to, request.trace = reply_to, trace
         if "receipt" not in fields:
             request.deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS * 4 // 5
             request.last_hand_over = shaped(fields.get("handed", node.map.handed(group)), Count)
@@ -253,7 +252,7 @@ class Requests:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)
-            if node.log_stalled and (not request.is_read or isinstance(request.query, ImportRequest)):
+            if node.log_stalled and (not request.batch.is_read or isinstance(request.query, ImportRequest)):
                 raise node.cannot_write()
             if isinstance(request.query, ScanRequest | HistoryRequest):
                 self._admit_page(request, request.query)
@@ -428,9 +427,8 @@ class Requests:
         bodies, headers, failure = self._refusals[0]
         self._node.endpoints[calls.verb].record(0, failure, len(calls.bodies))
         in_json, in_cbor = bodies[Codec.JSON], bodies[Codec.CBOR]
-        return Replies(
-            calls.replies, [in_cbor if body[:1] in CBOR_STARTS else in_json for body in calls.bodies], headers
-        )
+        refusals = [in_cbor if body[:1] in CBOR_STARTS else in_json for body in calls.bodies]
+        return Replies(calls.replies, refusals, headers)
 
     def refuse_overloaded(self, message: Received | Calls) -> Publish | Replies | None:
         """Return the reply to a request that found the inbox full, or waited there for too long."""

@@ -59,11 +59,10 @@ class Slices:
         wanted = FetchPiece(request.number, request.start)
         if request.node == node.config.id:
             on_piece(self._transport.piece(wanted))
-            return
-        if len(node.calls.timers) >= node.knobs.calls_max:
+        elif len(node.calls.timers) >= node.knobs.calls_max:
             respond(Overloaded("this node has too many slices in progress; send it again"))
-            return
-        node.calls.call(request.node, wanted, on_piece, node.answer_within_ns)
+        else:
+            node.calls.call(request.node, wanted, on_piece, node.answer_within_ns)
 
 
 def _lost(reason: str) -> BusKVError:

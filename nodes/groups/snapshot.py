@@ -14,7 +14,7 @@ reports that in its heartbeat, leaves the configuration and returns as a learner
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import islice, takewhile
@@ -35,7 +35,7 @@ from nodes.memory import Budget
 from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
-Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
+Replace = Callable[[Replica, Mark, Clients, int], Replica]
 """`Membership.replace`."""
 
 CHUNKS_AT_ONCE = 8

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import repeat
 from typing import NamedTuple
 
-from bus_kv.core.disk import ClientRow, RunRow
+from bus_kv.core.disk import ClientRow, Clients, RunRow
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX, Knobs
 from bus_kv.protocol.batch import DELETE_PREFIX, REPEATED, Batch
 from bus_kv.protocol.logged import LoggedBatch, applied_count, returned_values
@@ -174,7 +174,7 @@ class DiskRuns:
 
 
 class DedupWindow:
-    def __init__(self, knobs: Knobs, clients: Sequence[tuple[str, int]], time_ms: int) -> None:
+    def __init__(self, knobs: Knobs, clients: Clients, time_ms: int) -> None:
         self._knobs = knobs
         self._clients = OrderedDict[str, _Client]()
         """Clients in the order of their last write."""
@@ -186,7 +186,7 @@ class DedupWindow:
         self._bytes = 0
         self.add_stored(clients, time_ms)
 
-    def add_stored(self, clients: Sequence[tuple[str, int]], time_ms: int) -> None:
+    def add_stored(self, clients: Clients, time_ms: int) -> None:
         """Register the result of `ClientsOf`: clients that have runs on disk, each with its highest number."""
         is_cut = len(clients) >= LISTED_CLIENTS_MAX
         for client in self._clients.values() if is_cut else ():

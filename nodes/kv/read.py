@@ -92,7 +92,7 @@ def fit_values(reply: BatchReply, bytes_max: int, keep: int = 0) -> None:
 
 
 def values_needed(
-    batch: Batch, records: Sequence[Any], reply_bytes: int, command_bytes: float, repeats: Container[int] = ()
+    batch: Batch, records: Sequence[Any], reply_bytes: int, command_bytes: float, repeats: Container[int]
 ) -> list[int]:
     """Return the operations that need the value of their record, whether memory has it or not.
 

@@ -148,7 +148,8 @@ class Recent:
             self.until_ns = 0
             self.restart(last)
             return
-        if not self._chunks or self._chunks[-1].is_closed or self._is_large(self._chunks[-1]):
+        # A chunk also ends when dropping it would empty a good part of the buffer.
+        if not self._chunks or self._chunks[-1].is_closed or 16 * self._chunks[-1].size > self.bytes_max:
             self._chunks.append(Chunk())
         chunk = self._chunks[-1]
         for logged in batches:
@@ -161,10 +162,6 @@ class Recent:
             oldest = self._chunks.popleft()
             self.after = oldest.last
             self._size -= oldest.size
-
-    def _is_large(self, chunk: Chunk) -> bool:
-        """Whether dropping the chunk would empty a good part of the buffer."""
-        return 16 * chunk.size > self.bytes_max
 
     def chunks_after(self, version: Version) -> list[Chunk]:
         """Return the chunks that may have later writes, oldest first."""

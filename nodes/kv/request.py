@@ -37,7 +37,7 @@ class Request(Struct):
     """A batch or a query, with everything that is needed to count, trace and send its reply."""
 
     batch: Batch
-    """Empty for a query."""
+    """Empty for a query. An empty batch counts as a read."""
     raw: bytes
     """The encoded batch, as the log stores it."""
     epoch: int | None
@@ -81,19 +81,9 @@ class Request(Struct):
 
     @classmethod
     def for_query(
-        cls,
-        query: ShardRequest,
-        epoch: int,
-        deadline_ns: int,
-        on_reply: Callable[[Request, Any], None],
-        trace: str = "",
+        cls, query: ShardRequest, epoch: int, deadline_ns: int, on_reply: Callable[[Request, Any], None]
     ) -> Request:
-        return cls(Batch(b"", []), b"", epoch, deadline_ns, on_reply, query=query, trace=trace)
-
-    @property
-    def is_read(self) -> bool:
-        """Whether this is a batch of gets, or a query."""
-        return self.batch.is_read
+        return cls(Batch(b"", []), b"", epoch, deadline_ns, on_reply, query=query)
 
     def respond(self, result: BatchReply | GroupReply | BusKVError) -> None:
         if self.is_answered:

@@ -145,11 +145,10 @@ class PageReader:
         query = Export(store.group, ranges, after, until, store.sizes.page)
         if not ranges:
             on_chunk(ExportChunk(b"", None))
-            return
-        if (store.flusher.mark.epoch, store.flusher.mark.last) >= until:
+        elif (store.flusher.mark.epoch, store.flusher.mark.last) >= until:
             store.query_disk(query, on_chunk)
-            return
-        store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
+        else:
+            store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
 
     def history(self, request: HistoryRequest, respond: Callable[[HistoryPage | BusKVError], None]) -> None:
         """Reply with a key's versions, newest first."""

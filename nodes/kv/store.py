@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Ended, Failed, Flush, Flushed, Mark, QueryDisk, Unread
+from bus_kv.core.disk import Clients, Ended, Failed, Flush, Flushed, Mark, QueryDisk, Unread
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import Knobs
@@ -100,7 +100,7 @@ class Recovered:
     """The state on disk from which a store starts."""
 
     mark: Mark = field(default_factory=Mark)
-    clients: Sequence[tuple[str, int]] = ()
+    clients: Clients = ()
     """Clients that have requests on disk, each with its highest request number."""
     parts: dict[str, Mark] = field(default_factory=dict)
     """The node's hand-over parts by name. All its stores share this dictionary."""
@@ -218,11 +218,10 @@ class Store:
                 batch = self.locks.with_held_writes(batch)
         if not self._serves(batch, request.last_hand_over):
             request.respond(outside(self.group))
-            return
-        if batch.is_read:
+        elif batch.is_read:
             self._execute_read(request, on_reply)
-            return
-        self._execute_write(request, on_reply, batch, disk)
+        else:
+            self._execute_write(request, on_reply, batch, disk)
 
     def _serves(self, batch: Batch, last_hand_over: int | None) -> bool:
         """Return whether the log, not the map, gives the group all keys (R11), and the sender knows its hand-overs."""
@@ -240,8 +239,8 @@ class Store:
         if not is_hot and (cold := self._cold(request, batch, records)):
             if request.is_impatient:
                 self._refuse_cold(request, cold)
-                return
-            self._load_records(_Parked(request, on_reply, batch, len(request.raw)), records, cold)
+            else:
+                self._load_records(_Parked(request, on_reply, batch, len(request.raw)), records, cold)
             return
         self.operations += len(records)
         self.key_sample.add(batch.keys)

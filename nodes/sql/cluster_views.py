@@ -13,7 +13,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import decode_body, shaped, unshaped
 from bus_kv.protocol.messages.events import Timeline
 from nodes.context import Context
-from nodes.status import reports as views
+from nodes.status import reports
 
 Rows = list[dict[str, Any]]
 
@@ -21,7 +21,7 @@ Rows = list[dict[str, Any]]
 def shards(node: Context, keyspace: str | None) -> Rows:
     """Describe the shards of one keyspace or of all. Sizes and load are the primaries' last reports."""
     rows = []
-    for report in views.stats(node, []).shards:
+    for report in reports.stats(node, []).shards:
         shard = node.map.shards[report.id]
         if keyspace in (None, shard.keyspace):
             rows.append(
@@ -43,7 +43,7 @@ def nodes(node: Context) -> Rows:
     primaries = Counter([group.primary for group in node.map.groups.values()])
     return [
         {**unshaped(n), "node": n.id, "weight": node.map.nodes[n.id].weight, "primaries": primaries[n.id]}
-        for n in views.stats(node, []).nodes
+        for n in reports.stats(node, []).nodes
     ]
 
 

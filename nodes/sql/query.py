@@ -29,7 +29,7 @@ from bus_kv.protocol.shard_map import Shard, ShardMap, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
 from bus_kv.routing.router import being_replaced
 from nodes.context import Context
-from nodes.sql import cluster_views as sql_views
+from nodes.sql import cluster_views
 from nodes.sql.results import SqlResults
 from nodes.sql.source import SqlSource
 from nodes.status.map_reader import MapReader
@@ -125,13 +125,12 @@ class SqlGateway:
         """Run a query, or continue its result. `respond` receives an encoded reply or an error."""
         if request.cursor:
             self._continue(request, codec, respond)
-            return
-        if self._queries >= QUERIES_MAX:
+        elif self._queries >= QUERIES_MAX:
             respond(Overloaded("this node has too many queries in progress; send it again"))
-            return
-        self._queries += 1
-        query = _Query(request, codec, respond, trace, self._node.now_ns)
-        self._map_reader.refresh(partial(self._attempt, query))
+        else:
+            self._queries += 1
+            query = _Query(request, codec, respond, trace, self._node.now_ns)
+            self._map_reader.refresh(partial(self._attempt, query))
 
     def _attempt(self, query: _Query, is_map_current: bool) -> None:
         node, knobs, request = self._node, self._node.knobs, query.request
@@ -172,15 +171,13 @@ class SqlGateway:
             error = attempt.failure if was_beginning else query.trouble
         if error is None and pages.code:
             self._finish(query, from_body({"code": pages.code, "message": pages.reason}))
-            return
-        if error is None:
+        elif error is None:
             self._finish(query, ShardUnavailable(f"{pages.reason}; send it again"))
-            return
-        if not error.retriable or spent_ms > timeout_ms // 2:
+        elif not error.retriable or spent_ms > timeout_ms // 2:
             self._finish(query, error)
-            return
-        self.timers.start(attempt.read, node.now_ns + query.pause_ns, query)
-        query.trouble, query.pause_ns = error, min(2 * query.pause_ns, PAUSE_NS_MAX)
+        else:
+            self.timers.start(attempt.read, node.now_ns + query.pause_ns, query)
+            query.trouble, query.pause_ns = error, min(2 * query.pause_ns, PAUSE_NS_MAX)
 
     def on_deadline(self, now_ns: int) -> None:
         for query in self.timers.pop_due(now_ns):
@@ -241,15 +238,15 @@ class SqlGateway:
             if isinstance(events, Failed):
                 self._abort(attempt, ShardUnavailable(f"{events.reason}; send it again"))
             else:
-                feed(sql_views.failovers(events))
+                feed(cluster_views.failovers(events))
 
         if view == "shards":
-            feed(sql_views.shards(node, keyspace))
+            feed(cluster_views.shards(node, keyspace))
         elif keyspace:
             reason = f"{view} describes the whole cluster: query it without a keyspace"
             self._abort(attempt, SqlRefused(reason))
         elif view == "nodes":
-            feed(sql_views.nodes(node))
+            feed(cluster_views.nodes(node))
         else:
             node.query_disk(ReadFailovers(), on_events)
 
@@ -357,9 +354,8 @@ class SqlGateway:
                 if len(encode(request)) > node.sizes.message:
                     request.begins["conditions"] = []  # the process applies them anyway
             stream.number, stream.is_fetching = stream.number + 1, True
-            self._call(
-                id, request, partial(self.source.on_fetch, is_remote=False), bind(self._on_chunk, attempt, scan, id)
-            )
+            fetch_here = partial(self.source.on_fetch, is_remote=False)
+            self._call(id, request, fetch_here, bind(self._on_chunk, attempt, scan, id))
 
     def _on_chunk(self, attempt: _Attempt, scan: _Scan, id: str, reply: SqlChunk | Refused) -> None:
         if attempt.scans.get(scan.wanted.scan) is not scan:  # an abort drops all scans
@@ -396,8 +392,8 @@ class SqlGateway:
 
         if len(self._node.calls.timers) >= self._node.knobs.calls_max:
             respond(Overloaded("this node has too many queries in progress; send it again"))
-            return
-        self._call(id, SqlFetchPage(request.cursor, request.keyspace, codec.value), self.results.on_page, on_page)
+        else:
+            self._call(id, SqlFetchPage(request.cursor, request.keyspace, codec.value), self.results.on_page, on_page)
 
     def _call(self, id: str, request: Q, handler: Callable[[Q, Reply[R]], None], on_done: Reply[R]) -> None:
         """Send a request to a node, or pass it to `handler` if that is this node. Silence becomes a refusal."""

@@ -63,10 +63,8 @@ class SqlSource(TimedComponent):
         if id in self._beginning or len(self._beginning) >= BEGINNING_MAX:
             reply(Refused("too many queries wait for it"))
             return
-        span = None
-        if request.trace:
-            attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
-            span = node.tracer.begin("sql", [request.trace], attributes)
+        attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
+        span = node.tracer.begin("sql", [request.trace], attributes) if request.trace else None
         deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
         self.timers.start(id, deadline_ns)
@@ -146,14 +144,10 @@ class SqlSource(TimedComponent):
             check_bounds(request.begins)
 
         def on_chunk(result: ScanChunk | Failed) -> None:
-            if isinstance(result, Failed):
-                reply(Refused(result.reason))
-                return
-            reply(SqlChunk(result.chunk, result.ends_piece))
+            reply(Refused(result.reason) if isinstance(result, Failed) else SqlChunk(result.chunk, result.ends_piece))
 
         bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
-        position = request.read, request.scan, request.number
-        read = ReadChunk(*position, bytes_max, request.begins, is_remote)
+        read = ReadChunk(request.read, request.scan, request.number, bytes_max, request.begins, is_remote)
         self._node.query_disk(read, on_chunk)
 
     def on_end(self, request: SqlEnd) -> None:

@@ -42,11 +42,9 @@ class Lookout:
         """The other nodes that NATS is assumed to deliver requests to."""
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
-        if beat.node not in self.peers:
-            if beat.node not in self._node.map.nodes:
-                return
-            self.peers[beat.node] = Peer()
-        peer = self.peers[beat.node]
+        if beat.node not in self.peers and beat.node not in self._node.map.nodes:
+            return
+        peer = self.peers.setdefault(beat.node, Peer())
         peer.weights, peer.heard_ns, peer.probed_ns = beat.queue_weights, self._node.now_ns, 0
         peer.wants_relays = beat.wants_relays
 

@@ -98,8 +98,7 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
 
 def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
     """Return a node's problems according to the map and its last heartbeat."""
-    trouble, forbidden = (beat.trouble, beat.forbidden) if beat else ("", "")
-    strains = beat.strains if beat else []
+    trouble, forbidden, strains = (beat.trouble, beat.forbidden, beat.strains) if beat else ("", "", [])
     if known.state is NodeState.DOWN:
         trouble, forbidden, strains = f"is {known.state}", "", []
     if forbidden:

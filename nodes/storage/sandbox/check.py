@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bus_kv.core.disk import Sql
 from bus_kv.errors import SqlFailed, SqlRefused
-from bus_kv.protocol.sql import CLUSTER_VIEWS
-from nodes.storage import schema as state_schema
+from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -25,7 +24,7 @@ def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-VIEWS = (*state_schema.VIEWS, *CLUSTER_VIEWS)
+VIEWS = (*DATA_VIEWS, *CLUSTER_VIEWS)
 
 TEXT_CHARS_MAX = 65_536
 BRACKETS_MAX = 500

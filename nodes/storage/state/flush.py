@@ -148,8 +148,7 @@ class _Source:
     """A table that is registered with DuckDB once and whose rows are replaced (Arrow PyCapsule interface)."""
 
     def __init__(self, schema: Any) -> None:
-        self._empty = schema.empty_table()
-        self.rows = self._empty
+        self.rows = self._empty = schema.empty_table()
 
     def clear(self) -> None:
         self.rows = self._empty
@@ -201,7 +200,7 @@ class FlushWriter:
             "imported": imported_rows(flush.imports),
         }
         scope = self._file.scopes[flush.group]
-        keys, values = rows["operations"]["key"], rows["operations"]["value"]
+        keys, values = operations["key"], operations["value"]
         for name, source in self._sources.items():
             source.rows = rows[name]
 

@@ -196,9 +196,8 @@ class Reader:
             own = keys if segment.is_alone else [*filter(segment.reach.has, keys)]
             for at in range(0, len(own), self._lookup_keys):
                 wanted = key_among(own[at : at + self._lookup_keys])
-                rows += self._fetch(
-                    f"SELECT key, {value}, epoch, seq, expires_at FROM {segment.table} WHERE {wanted}", []
-                )
+                statement = f"SELECT key, {value}, epoch, seq, expires_at FROM {segment.table} WHERE {wanted}"
+                rows += self._fetch(statement, [])
         return rows
 
     def _save(self, query: SaveRecords) -> list[str]:

@@ -451,8 +451,7 @@ class StateStore:
         problem = explain(self.path, error)
         if isinstance(problem, NoMemory):
             self._checkpoint()  # lets DuckDB evict rows from memory
-            return str(problem)
-        if isinstance(problem, DiskFull):
+        if isinstance(problem, DiskFull):  # NoMemory is one too
             return str(problem)
         if isinstance(problem, Invalidated):
             log.warning("%s; reopening it", problem)
