@@ -38,9 +38,10 @@ from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
-from bus_kv.protocol.messages.base import to_wire
-from bus_kv.protocol.messages.delta import apply_delta, decode_delta
-from bus_kv.protocol.messages.heartbeat import decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.messages.base import T, bind, to_wire
+from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
+from bus_kv.protocol.messages.events import decode_suspicion
+from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import (
@@ -220,15 +221,23 @@ class NodeMachine(Context):
             case "node":
                 self._control.on_message(message)
             case "heartbeat":
-                self._on_heartbeat(message)
+                self._on_event(message, decode_heartbeat, self._on_heartbeat)
             case "coordinator":
-                self._on_coordinator(message)
+                self._on_event(message, decode_coordinator_beat, lambda b: self.payload.on_coordinator(b, self.now_ns))
             case "map":
-                self._on_delta(message)
+                self._on_event(message, decode_delta, self._on_delta)
             case "suspect":
-                self.suspicions.on_message(message)
+                self._on_event(message, decode_suspicion, bind(self.suspicions.on_report, message.name))
             case channel:
                 raise AssertionError(f"no such channel: {channel}")
+
+    def _on_event(self, message: Received, decode: Callable[[bytes], T], handle: Callable[[T], None]) -> None:
+        try:
+            event = decode(message.body)
+        except MalformedRequest as error:
+            self.drop(message.channel, error)
+        else:
+            handle(event)
 
     def take_ready(self, now_ns: int) -> Ready:
         """End the turn. Most turns have little to do, so each step is skipped unless it has work."""
@@ -471,12 +480,7 @@ class NodeMachine(Context):
         self._hand_overs.on_stored(map)
         self._map_reader.on_answer(stored.correlation, stored.failure, map.map_version)
 
-    def _on_delta(self, message: Received) -> None:
-        try:
-            change = decode_delta(message.body)
-        except MalformedRequest as error:
-            self.drop("map", error)
-            return
+    def _on_delta(self, change: MapDelta) -> None:
         is_foreign = are_different_clusters(self.map.cluster, change.cluster)
         map = None if is_foreign else apply_delta(self.map, change)
         if map is None or not can_use(FORMATS, map.format):
@@ -515,12 +519,7 @@ class NodeMachine(Context):
 
     # ---- heartbeats ----
 
-    def _on_heartbeat(self, message: Received) -> None:
-        try:
-            beat = decode_heartbeat(message.body)
-        except MalformedRequest as error:
-            self.drop("heartbeat", error)
-            return
+    def _on_heartbeat(self, beat: Heartbeat) -> None:
         if self.ignores(beat):
             return
         self.loads.on_heartbeat(beat, self.map, self.now_ns)
@@ -550,12 +549,6 @@ class NodeMachine(Context):
             self.payload.own_bytes = limit_bytes
             self._resize()
             self.beat()
-
-    def _on_coordinator(self, message: Received) -> None:
-        try:
-            self.payload.on_coordinator(decode_coordinator_beat(message.body), self.now_ns)
-        except MalformedRequest as error:
-            self.drop("coordinator", error)
 
     def _resize(self) -> None:
         limit_bytes = self.payload.smallest_bytes(self.peers, self.map)

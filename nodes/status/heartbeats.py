@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from bus_kv.core.machine import Halt, Publish, Received
-from bus_kv.errors import MalformedRequest
+from bus_kv.core.machine import Halt, Publish
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages.base import Refused
-from bus_kv.protocol.messages.events import SuspectEvent, decode_suspicion
+from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.messages.inbox import Hello, Present
 from bus_kv.protocol.shard_map import ShardMap, settings_of
@@ -259,13 +258,9 @@ class Suspicions(TimedComponent):
                     silent.setdefault(log.primary, (group, NO_KEEPALIVE))
         return [suspicion_of(node, id, *cause) for id, cause in silent.items() if id not in heard]
 
-    def on_message(self, message: Received) -> None:
-        try:
-            report = decode_suspicion(message.body)
-            if message.name in self._node.map.nodes:
-                self._reports[message.name] = (self._node.now_ns, report)
-        except MalformedRequest as error:
-            self._node.drop("suspect", error)
+    def on_report(self, suspect: str, report: SuspectEvent) -> None:
+        if suspect in self._node.map.nodes:
+            self._reports[suspect] = (self._node.now_ns, report)
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         self._reports.pop(beat.node, None)
