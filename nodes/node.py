@@ -12,29 +12,13 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
+from bus_kv.core import machine
 from bus_kv.core.disk import Answered, Append, EntryRow, ReplicaRow, Truncation
-from bus_kv.core.machine import (
-    REQUESTS,
-    AppendCompleted,
-    AppendStalled,
-    Calls,
-    Checkpointed,
-    Event,
-    FlushStalled,
-    Halt,
-    MaintenanceFailed,
-    Publish,
-    Ready,
-    Received,
-    Responded,
-    RowsWanted,
-    Stored,
-    Subscribe,
-    notes_of,
-)
+from bus_kv.core.machine import Calls, Event, Halt, Publish, Ready, Received, Subscribe
 from bus_kv.core.timers import NEVER_NS, Timers
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.protocol import shard_map
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
@@ -44,15 +28,7 @@ from bus_kv.protocol.messages.events import decode_suspicion
 from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
-from bus_kv.protocol.shard_map import (
-    NodeState,
-    ShardMap,
-    are_different_clusters,
-    changed_records,
-    document_change,
-    from_document,
-    stored_map,
-)
+from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_clusters, changed_records
 from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS, parse_request
 from bus_kv.protocol.watch import ChangesRequest
@@ -175,28 +151,28 @@ class NodeMachine(Context):
                 self._on_calls(event)
             case Received():
                 self._on_message(event)
-            case AppendCompleted(ticket):
+            case machine.AppendCompleted(ticket):
                 if self.log_stalled:
                     self._stall(log="")
                 self._on_durable(ticket)
-            case Responded(correlation, body) if not self.calls.on_responded(event):
+            case machine.Responded(correlation, body) if not self.calls.on_responded(event):
                 self.gateway.on_response(correlation, body, now_ns)
-            case Stored():
+            case machine.Stored():
                 self._on_stored(event)
-            case AppendStalled(reason):
+            case machine.AppendStalled(reason):
                 self._stall(log=reason)
-            case FlushStalled(reason):
+            case machine.FlushStalled(reason):
                 self._stall(state=reason)
-            case MaintenanceFailed(reason):
+            case machine.MaintenanceFailed(reason):
                 self.maintenance_failure = reason
                 self._note_strains()
-            case Checkpointed(lasts):
+            case machine.Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
             case Answered(ticket, result):
                 self._disk_queries.pop(ticket)(result)
                 self._share_memory()  # an index that grows has flushes, or reads pages of keys
-            case RowsWanted():
+            case machine.RowsWanted():
                 self.sql.on_rows_wanted(event)
 
     def _on_calls(self, calls: Calls) -> None:
@@ -207,7 +183,7 @@ class NodeMachine(Context):
             self.gateway.accept(calls, self.now_ns)
 
     def _on_message(self, message: Received) -> None:
-        if len(message.body) > self.payload.own_bytes and message.channel in REQUESTS:
+        if len(message.body) > self.payload.own_bytes and message.channel in machine.REQUESTS:
             self.payload.on_oversized(len(message.body), self.now_ns)
         match message.channel:
             case "shard" | "read":
@@ -291,12 +267,12 @@ class NodeMachine(Context):
                 self._subscriptions.update(replica)
         self.replicas.end_turn(replicas)
         if role_changes:
-            self._effects += notes_of(role_changes)
+            self._effects += machine.notes_of(role_changes)
 
         is_new_map = self.map is not self._logged_map
         if not (entries or rows or self._after_append or is_new_map):
             return None
-        map = document_change(self._logged_map, self.map) if is_new_map else None
+        map = shard_map.document_change(self._logged_map, self.map) if is_new_map else None
         append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
         self._appended.append((append.ticket, appending, self._after_append))
         self._logged_map = self.map
@@ -465,9 +441,9 @@ class NodeMachine(Context):
             "nodes before the coordinators (docs/how-to/troubleshoot.md)"
         )
 
-    def _on_stored(self, stored: Stored) -> None:
+    def _on_stored(self, stored: machine.Stored) -> None:
         try:
-            map = stored_map(stored.document, self.map)
+            map = shard_map.stored_map(stored.document, self.map)
         except UnusableFormat as error:
             self.add_effect(Halt(1, str(error)))
             return
@@ -562,7 +538,7 @@ class NodeMachine(Context):
 
     def restore_map(self, document: dict[str, Any]) -> None:
         """Adopt the map that the log has stored."""
-        self.map = self._logged_map = self.gateway.map = from_document(document)
+        self.map = self._logged_map = self.gateway.map = shard_map.from_document(document)
 
     def start(self, now_ns: int) -> None:
         """Check that no other process has this node's id. `_run` follows."""

@@ -34,25 +34,14 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
+from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, BatchReply, joined, operation_bytes, split_batch
 from bus_kv.protocol.floor import below_floor, floor_of, members_up
 from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
 from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState
-from bus_kv.protocol.transactions import (
-    ABORTED,
-    COMMITTED,
-    FORGET,
-    HOLD,
-    NONE_LEFT,
-    SETTLE,
-    QualifiedKey,
-    Step,
-    fingerprint,
-    home_of,
-    written,
-)
+from bus_kv.protocol.transactions import QualifiedKey, Step
 from bus_kv.routing.atomic import FIRST_INDEX, OnResults, committed, execute, failure_of
 from bus_kv.routing.router import shard_of
 from nodes.context import Context, TimedComponent
@@ -172,7 +161,7 @@ class Transactions(TimedComponent):
         """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard, ShardUnavailable, ValueTooLarge."""
         request, batch, map = txn.request, txn.request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
-        home = home_of(written(batch, batch.keyspaces), map.keyspaces)
+        home = t.home_of(t.written(batch, batch.keyspaces), map.keyspaces)
         home_shard = shard_of(home[1], home[0], map)
         shards = [shard_of(*key, map) for key in zip(batch.keys, batch.keyspaces, strict=True)]
         by_group: dict[str, list[int]] = {}
@@ -187,7 +176,7 @@ class Transactions(TimedComponent):
         at_home = sorted(held.pop(home_shard.group)[0]) if len(held[home_shard.group]) == 1 else []
         pieces = max([len(own) for own in held.values()], default=1)
         step = Step(
-            HOLD,
+            t.HOLD,
             txn.id,
             attempt=f"{self._node.config.id}/{b.shown_client(client)}:{number}",  # clients can read it
             home=home,
@@ -271,8 +260,8 @@ class Transactions(TimedComponent):
     def _commit(self, attempt: _Commit) -> None:
         """Ask the home group to commit. It refuses if one of its own operations fails, or after an earlier abort."""
         assert (attempt.votes, attempt.refusal) == (len(attempt.held), None), "T3: all voted yes"
-        step, request = self._decision(attempt, COMMITTED), attempt.txn.request
-        decide = _single(b.DECIDE, step.home, fingerprint(request))
+        step, request = self._decision(attempt, t.COMMITTED), attempt.txn.request
+        decide = _single(b.DECIDE, step.home, t.fingerprint(request))
         batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode()))
         if attempt.at_home:
             batch = joined(batch, request.batch.select(attempt.at_home))
@@ -311,7 +300,7 @@ class Transactions(TimedComponent):
         elif isinstance(attempt.refusal, WrongShard | NoShard):
             self._restart(attempt)
         else:
-            step = self._decision(attempt, ABORTED)
+            step = self._decision(attempt, t.ABORTED)
             self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
 
     def _abort_unless_decided(self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]) -> None:
@@ -328,7 +317,7 @@ class Transactions(TimedComponent):
                 return
             on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
 
-        assert step.kind == ABORTED, "T5: a query never commits"
+        assert step.kind == t.ABORTED, "T5: a query never commits"
         group, home = self._current_home(step)
         if home is None:
             step = step._replace(handed=self._node.map.handed(group[0]))
@@ -376,7 +365,7 @@ class Transactions(TimedComponent):
     # ---- step 4: settle ----
 
     def _settle(self, attempt: _Commit, *, commit: bool) -> None:
-        self._settle_all(attempt.step._replace(kind=SETTLE, commit=commit))
+        self._settle_all(attempt.step._replace(kind=t.SETTLE, commit=commit))
 
     def _settle_all(self, step: Step) -> None:
         """Make every participant apply or drop its holds. Recovery starts here too."""
@@ -398,7 +387,7 @@ class Transactions(TimedComponent):
         if failure is not None and failure.retriable:
             self._to_resend.append((step, group))
             self.timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
-        elif failure is None and results[0].get("value") != NONE_LEFT:
+        elif failure is None and results[0].get("value") != t.NONE_LEFT:
             # The group has another hold, or this was a repeat, whose reply has no count.
             self._send_settle(step, group)
         else:
@@ -412,7 +401,7 @@ class Transactions(TimedComponent):
         finished = self._settling.pop(step.attempt)
         assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its holds"
         if step.commit and all(finished):
-            self._to_forget.append(Step(FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
+            self._to_forget.append(Step(t.FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
             self.timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
 
     def _forget(self) -> None:
@@ -459,11 +448,11 @@ class Transactions(TimedComponent):
         for hold in holds:
             if self._claim_if_idle(seen_ns, hold.step, HOLD_TIMEOUT_NS):
                 took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
-                step = hold.step._replace(kind=ABORTED, took_ms=took_ms)
+                step = hold.step._replace(kind=t.ABORTED, took_ms=took_ms)
                 self._abort_unless_decided(step, partial(self._on_recovered_decision, group, step))
         for step in decisions:
             if self._claim_if_idle(seen_ns, step, DECISION_TIMEOUT_NS):
-                self._settle_all(step._replace(kind=SETTLE, commit=True))
+                self._settle_all(step._replace(kind=t.SETTLE, commit=True))
 
     def _claim_if_idle(self, seen_ns: dict[str, int], step: Step, timeout_ns: int) -> bool:
         """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
@@ -482,13 +471,13 @@ class Transactions(TimedComponent):
             return
         # A forgotten request id counts as an abort: the home group keeps a commit until it is settled (T4).
         if failure is None or not failure.retriable:
-            self._settle_locally(group, step._replace(kind=SETTLE, commit=winner == step.attempt))
+            self._settle_locally(group, step._replace(kind=t.SETTLE, commit=winner == step.attempt))
 
     def _settle_locally(self, group: str, step: Step) -> None:
         """Settle an attempt's holds one by one, as long as this node is the group's primary."""
 
         def on_reply(_: Request, reply: BatchReply | BusKVError) -> None:
-            if not isinstance(reply, BusKVError) and reply.values not in (None, [NONE_LEFT]):
+            if not isinstance(reply, BusKVError) and reply.values not in (None, [t.NONE_LEFT]):
                 self._settle_locally(group, step)
 
         replica = self._node.replicas.use_primary(group)
@@ -510,7 +499,7 @@ class Transactions(TimedComponent):
                 continue  # the group may have decided differently since its forced recovery
             if decisions and map.has_deleted(replica.id, epoch):
                 for step in decisions.values():
-                    self._settle_all(step._replace(kind=SETTLE, commit=True))
+                    self._settle_all(step._replace(kind=t.SETTLE, commit=True))
 
     # ---- addressing groups ----
 

@@ -16,6 +16,7 @@ from msgspec import structs
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, CursorTooOld, ErrorDetail, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol import watch
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import Codec, encode_body, unshaped
 from bus_kv.protocol.messages.base import Refused, bind
@@ -23,19 +24,7 @@ from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.requests import KeyRange
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records
-from bus_kv.protocol.watch import (
-    BEGINNING,
-    FROM_BEGINNING,
-    ChangesRequest,
-    Cursor,
-    Read,
-    Segment,
-    Wait,
-    cut,
-    joined,
-    scope_of,
-    watched_tokens,
-)
+from bus_kv.protocol.watch import BEGINNING, FROM_BEGINNING, ChangesRequest, Cursor, Read, Segment, Wait
 from bus_kv.routing.router import being_replaced, no_keyspace
 from nodes.context import Context
 from nodes.groups.changes import Feeds, as_message
@@ -404,7 +393,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
     if keyspace is None:
         not_ready = ShardUnavailable("no shards exist yet; send it again in a moment")
         raise no_keyspace(request.keyspace) if map.keyspaces else not_ready
-    scope = scope_of(request.keyspace, request.keys)
+    scope = watch.scope_of(request.keyspace, request.keys)
     if request.cursor is None or request.cursor == FROM_BEGINNING:
         point = None if request.cursor is None else BEGINNING
         return Cursor(scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), point)])
@@ -424,15 +413,15 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
         anew = Cursor(cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)])
         raise _too_old("the cursor is from a deleted or replaced keyspace of this name, or from another cluster", anew)
-    low, high = watched_tokens(keyspace.prefix, request.keys)
+    low, high = watch.watched_tokens(keyspace.prefix, request.keys)
     stretches = [token_range(keyspace.prefix, s.start, s.end) for s in map.stretches(request.keyspace)]
     bounds = [bound for pair in stretches for bound in pair if low < bound < high]
-    if any(not low < segment.start < high for segment in joined(cursor.segments)[1:]):
+    if any(not low < segment.start < high for segment in watch.joined(cursor.segments)[1:]):
         raise MalformedRequest("cursor must be the cursor of an earlier reply")
 
     owned: dict[tuple[str, str, bool], list[Segment]] = {}
     gaps, is_deleted = [], False
-    for segment in cut(joined(cursor.segments), bounds):
+    for segment in watch.cut(watch.joined(cursor.segments), bounds):
         start, end, point = segment
         shard = map.shard_at(request.keyspace, max(start, low)[PREFIX_BYTES:])
         if shard is not None and shard.state is not ShardState.DELETED:
@@ -450,7 +439,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
 
 def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
     """Return whether the segments cover the tokens of the read. Only those after a page may lack a point."""
-    tokens, asked = [joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)]
+    tokens, asked = [watch.joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)]
     return tokens == asked and segments[0].point is not None
 
 

@@ -46,6 +46,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
+from bus_kv.protocol import verbs
 from bus_kv.protocol.batch import ABORT, DECIDE, TXN_STEP, Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import (
     CBOR_STARTS,
@@ -82,14 +83,7 @@ from bus_kv.protocol.requests import (
 )
 from bus_kv.protocol.shard_map import Keyspace, ShardMap
 from bus_kv.protocol.transactions import check_steps, step_of
-from bus_kv.protocol.verbs import (
-    VERBS,
-    CommonFields,
-    parse_head,
-    parse_operations,
-    parse_shard_history,
-    parse_shard_scan,
-)
+from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import is_id
 from nodes.context import Context
 from nodes.groups.hand_over import check_given
@@ -105,7 +99,7 @@ REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""
 _FORMS = ("ops", "batch", "scan", "history", "receipt", "import")
 _OPTIONS = ("shard", "group", "epoch", "atomic", "trace", "handed", "identity", "impatient")
-_FIELDS = {*_FORMS, *_OPTIONS, *CommonFields.__struct_fields__}
+_FIELDS = {*_FORMS, *_OPTIONS, *verbs.CommonFields.__struct_fields__}
 
 
 class Requests:
@@ -169,7 +163,7 @@ class Requests:
     def _parse(self, fields: dict[str, Any], any_member: bool, reply_to: ReplyTo) -> tuple[str, str, Request]:
         """Return (group, keyspace, request). Raises BusKVError."""
         _check_fields(fields, any_member)
-        head = parse_head(fields, "a shard request")
+        head = verbs.parse_head(fields, "a shard request")
         node, shard = self._node, None
         if "shard" not in fields:
             group, keyspace = fields["group"], fields.get("keyspace", "")
@@ -193,7 +187,7 @@ class Requests:
         level = head.consistency or (known.consistency if known and "receipt" not in fields else "quorum")
         trace = shaped(fields["trace"], TraceContext) if "trace" in fields else ""
         if "ops" in fields:
-            batch = parse_operations(fields["ops"])
+            batch = verbs.parse_operations(fields["ops"])
             batch.consistency, batch.atomic = level, fields.get("atomic", False)
             batch.client, number = head.request_id or node.request_ids.next()
             batch.numbers, batch.indexes = [number] * len(batch), [*range(len(batch))]
@@ -205,11 +199,11 @@ class Requests:
         if "receipt" in fields:
             query = ReceiptRequest("default", group, b.as_version(fields["receipt"]))
         elif "history" in fields:
-            query = parse_shard_history(fields["history"])
+            query = verbs.parse_shard_history(fields["history"])
         elif "import" in fields:
             query, level = ImportRequest(keyspace, b"", shaped(fields["import"], bytes)), "quorum"
         else:
-            query = parse_shard_scan(fields["scan"])
+            query = verbs.parse_shard_scan(fields["scan"])
             if shard is not None:
                 query, _ = within(query, shard.start, shard.end)
         if known and fields.get("identity", known.identity) != known.identity:

@@ -33,6 +33,7 @@ from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, Log
 from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange, checked_change, token_range
+from nodes.kv import write
 from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.imports import Imports, import_record, read_import
@@ -51,15 +52,7 @@ from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
 from nodes.kv.request import Request
 from nodes.kv.table import UNKNOWN, Known, Table, Writes, expires_at_of, is_expired
-from nodes.kv.write import (
-    Evaluation,
-    Evaluator,
-    data_bytes_added,
-    evaluate_plain_puts,
-    logged_writes,
-    no_memory,
-    rewritten,
-)
+from nodes.kv.write import Evaluation, Evaluator
 from nodes.memory import Budget
 
 OnReply: TypeAlias = Callable[[BatchReply, bool], None]
@@ -302,7 +295,7 @@ class Store:
         only_puts = batch.kinds.count(b.PUT) == len(records)
         is_plain = only_puts and not (seen or self.locks or batch.conditions or self.is_full)
         if is_plain and not (batch.clients and has_copies(batch)):
-            return evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
+            return write.evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
         position = epoch, first, self.log.clock_ms
         return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.is_full).evaluate()
 
@@ -337,7 +330,7 @@ class Store:
             trace,
         )
         if evaluation.replacement is not None:
-            logged = rewritten(logged, evaluation.replacement)
+            logged = write.rewritten(logged, evaluation.replacement)
             batch, raw = logged.batch, logged.batch.encode()
         size = len(raw) + DECISION_BYTES * len(batch.keys) + len(trace)
         first = log.append(write_record(logged, raw), size)
@@ -360,7 +353,7 @@ class Store:
         if self.flusher.is_behind:
             raise Overloaded(f"the disk of group {self.group} lags behind; send it again")
         if self.is_full:
-            raise no_memory()
+            raise write.no_memory()
         own = self.ranges.committed & self.ranges.end
         record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[1] + 1)
         if record is None:
@@ -448,7 +441,7 @@ class Store:
         if turn and (turn.first, turn.last) == (entry.first, entry.last):
             writes = turn.writes  # the primary has computed them in step 1
         else:
-            writes = logged_writes(*batches)
+            writes = write.logged_writes(*batches)
         keys = data_bytes = 0
         for logged in batches:
             if logged.first > self._remembered:
@@ -642,7 +635,7 @@ class Store:
         whole = Batch(kinds, [*expired], conditions=dict(enumerate(versions)))
         for batch in split_batch(whole, self.sizes.batch):
             outcomes = bytes([b.DELETED]) * len(batch)
-            added = data_bytes_added({}, {key: expired[key] for key in batch.keys})
+            added = write.data_bytes_added({}, {key: expired[key] for key in batch.keys})
             reply = BatchReply(outcomes, 0, 0)
             evaluation = Evaluation(dict.fromkeys(batch.keys), outcomes, added, reply)
             self.append(batch, batch.encode(), evaluation)

@@ -24,15 +24,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import (
-    ENVELOPE_BYTES,
-    RESULT_BYTES,
-    RESULT_VALUE_BYTES,
-    Batch,
-    BatchReply,
-    Sizes,
-    operation_bytes,
-)
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Command, Content
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import PREFIX_BYTES
@@ -113,8 +105,8 @@ class Evaluator:
         self.found: dict[int, Known] = {}
         self.returned: dict[int, bytes] = {}
         """Values that commands and transaction steps return."""
-        self._log_room = sizes.batch - ENVELOPE_BYTES
-        self._reply_room = sizes.entry - RESULT_BYTES * count
+        self._log_room = sizes.batch - b.ENVELOPE_BYTES
+        self._reply_room = sizes.entry - b.RESULT_BYTES * count
 
     def evaluate(self) -> Evaluation:
         batch, seen, head = self.batch, self.seen, self.batch.kinds[0]
@@ -247,12 +239,12 @@ class Evaluator:
             key, argument = self.batch.keys[i], self.batch.values[i] or b""
             record = self._latest(key) if kind in COMMANDS else None
             size = max(len(argument), 0 if record is None else len(record[0]))
-            self._log_room -= operation_bytes(key, None) + size + (b.CLIENT_BYTES if i and self.batch.clients else 0)
+            self._log_room -= b.operation_bytes(key, None) + size + (b.CLIENT_BYTES if i and self.batch.clients else 0)
             if self._log_room < 0 or (record is not None and type(record[0]) is Unread):
                 return False
             # A sum may have one more digit.
             returned_bytes = size + 1 if kind in RETURNS_VALUE else 0
-        self._reply_room -= max(0, returned_bytes - RESULT_VALUE_BYTES)
+        self._reply_room -= max(0, returned_bytes - b.RESULT_VALUE_BYTES)
         # The first of several independent requests always fits, so the sender makes progress.
         return self._reply_room >= 0 or (i == 0 and not self.batch.indexes)
 

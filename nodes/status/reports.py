@@ -7,21 +7,11 @@ from typing import Any
 
 from bus_kv.core.loads import MeasuredLoad
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol import status
 from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.public_map import ShardStatus
 from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, ShardState, majority, settings_of
-from bus_kv.protocol.status import (
-    FORBIDDEN_TROUBLE,
-    SUBSCRIPTIONS_WARNING,
-    ClusterStats,
-    GroupStats,
-    Health,
-    NodeStats,
-    ReplicaStats,
-    ShardStats,
-    Suspect,
-)
 from nodes.context import Context
 from nodes.status.heartbeats import Beats, heartbeat_of
 from nodes.status.readiness import why_not_ready
@@ -32,7 +22,7 @@ HOT_LOAD_MIN = 100
 """Operations per second below which HOT_FACTOR does not apply."""
 
 
-def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> Health:
+def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> status.Health:
     """`silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call."""
     groups = node.map.groups.values()
     short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
@@ -51,7 +41,7 @@ def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Bea
         reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
     reasons += [store_trouble] if store_trouble else []
     reasons += node.payload.reasons(beats, node.now_ns)
-    return Health(
+    return status.Health(
         status="degraded" if reasons else "ok",
         reasons=reasons,
         warnings=[*_lowered_floors(node), *_subscription_limits(beats)],
@@ -79,7 +69,7 @@ def _lowered_floors(node: Context) -> list[str]:
 
 def _subscription_limits(beats: Beats) -> list[str]:
     limited = ", ".join([id for id, beat in sorted(beats.items()) if beat.is_short_of_subscriptions][:10])
-    return [f"{SUBSCRIPTIONS_WARNING} of {limited}, so more plain requests are forwarded"] if limited else []
+    return [f"{status.SUBSCRIPTIONS_WARNING} of {limited}, so more plain requests are forwarded"] if limited else []
 
 
 def _node_reasons(node: Context, beats: Beats) -> list[str]:
@@ -102,7 +92,7 @@ def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
     if known.state is NodeState.DOWN:
         trouble, forbidden, strains = f"is {known.state}", "", []
     if forbidden:
-        forbidden = f"{FORBIDDEN_TROUBLE} to {forbidden}, so requests may get no reply"
+        forbidden = f"{status.FORBIDDEN_TROUBLE} to {forbidden}, so requests may get no reply"
     return [text for text in (trouble, forbidden, *strains, clock_trouble(known)) if text]
 
 
@@ -193,12 +183,12 @@ def samples(node: Context, since_s: int) -> dict[str, Any]:
     }
 
 
-def stats(node: Context, suspects: list[Suspect]) -> ClusterStats:
+def stats(node: Context, suspects: list[status.Suspect]) -> status.ClusterStats:
     beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
     replicas = Counter(m.node for group in node.map.groups.values() for m in (*group.members, *group.learners))
     nodes = [_node_stats(node, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
     groups = [_group_stats(node, group, beats) for group in node.map.groups.values()]
-    return ClusterStats(
+    return status.ClusterStats(
         total_nodes=len(nodes),
         healthy_nodes=sum(n.state == "up" for n in nodes),
         total_shards=len(node.map.shards),
@@ -222,9 +212,9 @@ def _average_latency_ms(node: Context) -> float | None:
     return round(total_ns / requests / 1e6, 3) if requests else None
 
 
-def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> NodeStats:
+def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> status.NodeStats:
     known = node.map.nodes[id]
-    return NodeStats(
+    return status.NodeStats(
         id=id,
         state=known.state.value,
         trouble="; ".join(_troubles(known, beat)) or None,
@@ -235,7 +225,7 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
     )
 
 
-def _shard_stats(node: Context, beats: Beats) -> list[ShardStats]:
+def _shard_stats(node: Context, beats: Beats) -> list[status.ShardStats]:
     shards = []
     for group in node.map.groups.values():
         report = _report(group, group.member(group.primary), beats)
@@ -245,7 +235,7 @@ def _shard_stats(node: Context, beats: Beats) -> list[ShardStats]:
             state: ShardStatus = group.state.value if shard.state is ShardState.OK else "frozen"
             load = _rate(node.loads.of_shard(shard))
             roles = group.id, group.primary, group.epoch
-            shards.append(ShardStats(shard.id, *roles, state, keys, size, operations, load, hot=False))
+            shards.append(status.ShardStats(shard.id, *roles, state, keys, size, operations, load, hot=False))
     mean = sum([shard.load or 0 for shard in shards]) / max(len(shards), 1)
     busy = max(HOT_FACTOR * mean, HOT_LOAD_MIN)
     busy = min(settings_of(node.map, node.knobs).split_load or busy, busy)
@@ -258,10 +248,10 @@ def _rate(load: MeasuredLoad | None) -> float | None:
     return None if load is None or load.operations_s is None else round(load.operations_s, 1)
 
 
-def _group_stats(node: Context, group: Group, beats: Beats) -> GroupStats:
+def _group_stats(node: Context, group: Group, beats: Beats) -> status.GroupStats:
     report = _report(group, group.member(group.primary), beats)
     missing = _missing(node, group, beats)
-    return GroupStats(
+    return status.GroupStats(
         id=group.id,
         primary=group.primary,
         epoch=group.epoch,
@@ -281,9 +271,9 @@ def _group_stats(node: Context, group: Group, beats: Beats) -> GroupStats:
     )
 
 
-def _replica_stats(group: Group, member: Member, primary: ReplicaReport | None, beats: Beats) -> ReplicaStats:
+def _replica_stats(group: Group, member: Member, primary: ReplicaReport | None, beats: Beats) -> status.ReplicaStats:
     report = _report(group, member, beats)
-    return ReplicaStats(
+    return status.ReplicaStats(
         node=member.node,
         role="primary" if member.node == group.primary else "learner" if member in group.learners else "member",
         status=report.status if report else None,

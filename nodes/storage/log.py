@@ -26,19 +26,9 @@ from queue import SimpleQueue
 from time import perf_counter_ns
 from typing import Any
 
+from bus_kv.core import disk
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import (
-    Answered,
-    Append,
-    DiscardedRead,
-    EntryRow,
-    Failed,
-    LogPage,
-    LogRead,
-    ReplicaRow,
-    Trim,
-    Truncation,
-)
+from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
 from bus_kv.core.machine import AppendCompleted, AppendStalled, Event
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
@@ -113,7 +103,7 @@ class NodeLog:
             os.close(self._lock)
             raise
         self.commits = Durations()
-        self._queue: SimpleQueue[Append | LogRead | DiscardedRead | None] = SimpleQueue()
+        self._queue: SimpleQueue[Append | disk.LogRead | disk.DiscardedRead | None] = SimpleQueue()
         """The work of the log thread. None ends it."""
         self._trims: dict[str, int] = {}
         """The seq up to which entries may be deleted, by group."""
@@ -149,7 +139,7 @@ class NodeLog:
                     with suppress(DiskFull):  # a later trim catches up
                         self._trim_if_due(appends)
                 for item in work:
-                    if isinstance(item, LogRead | DiscardedRead):
+                    if isinstance(item, disk.LogRead | disk.DiscardedRead):
                         self._on_event(self._read(item))
             except DiskError as error:
                 return self._on_failure(error)
@@ -244,7 +234,7 @@ class NodeLog:
 
     # ---- trims and reads ----
 
-    def trim(self, trim: Trim) -> None:
+    def trim(self, trim: disk.Trim) -> None:
         """Allow entries to be deleted. The log thread deletes them gradually, after later appends."""
         self._trims[trim.group] = trim.last
 
@@ -267,20 +257,20 @@ class NodeLog:
             if deleted < count and self._trims[group] == last:
                 del self._trims[group]
 
-    def read(self, read: LogRead | DiscardedRead) -> None:
+    def read(self, read: disk.LogRead | disk.DiscardedRead) -> None:
         """Queue a read. It runs once all earlier appends are durable."""
         self._queue.put(read)
 
-    def _read(self, read: LogRead | DiscardedRead) -> Answered:
-        if isinstance(read, LogRead):
+    def _read(self, read: disk.LogRead | disk.DiscardedRead) -> disk.Answered:
+        if isinstance(read, disk.LogRead):
             return read.answer(self._read_entries(read))
         try:
             with _disk_errors(self.path):
                 return read.answer(self._read_discarded(read))
         except DiskFull as error:
-            return read.answer(Failed(str(error)))
+            return read.answer(disk.Failed(str(error)))
 
-    def _read_discarded(self, read: DiscardedRead) -> list[tuple[int, EntryRow]]:
+    def _read_discarded(self, read: disk.DiscardedRead) -> list[tuple[int, EntryRow]]:
         if read.reported:
             forget = "DELETE FROM discarded WHERE group_id = ? AND rowid <= ?"
             self._db.execute(forget, (read.group, read.reported))
@@ -296,7 +286,7 @@ class NodeLog:
             rows.append((rowid, EntryRow(read.group, last, epoch, body)))
         return rows
 
-    def _read_entries(self, read: LogRead) -> LogPage:
+    def _read_entries(self, read: disk.LogRead) -> disk.LogPage:
         epoch, seq = read.after
         query = (
             "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? ORDER BY last DESC LIMIT 1"
@@ -310,7 +300,7 @@ class NodeLog:
             if rows and room < 0:
                 break
             rows.append(row)
-        return LogPage(have, rows)
+        return disk.LogPage(have, rows)
 
     @property
     def waiting(self) -> int:

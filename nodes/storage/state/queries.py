@@ -15,31 +15,7 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import (
-    NEVER_MS,
-    Answered,
-    ChangeRow,
-    ChangesRead,
-    ClientRow,
-    Clients,
-    ClientsOf,
-    Export,
-    Failed,
-    HistoryOf,
-    KeyPage,
-    KeysIn,
-    Lookup,
-    Mark,
-    OplogPage,
-    PointQuery,
-    RecordRow,
-    RequestsOf,
-    RunRow,
-    SaveRecords,
-    SnapshotRead,
-    Unread,
-    VersionRow,
-)
+from bus_kv.core import disk
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
@@ -51,7 +27,7 @@ from nodes.storage.state.snapshot import ChunkReader
 from nodes.storage.state.values import read_large, with_large
 
 Row: TypeAlias = tuple[Any, ...]
-OplogRow = TypeVar("OplogRow", VersionRow, ChangeRow)
+OplogRow = TypeVar("OplogRow", disk.VersionRow, disk.ChangeRow)
 
 LOOKUP_KEYS_MAX = 1024
 """Keys per statement. Each may pin a block, so a small memory allows fewer."""
@@ -90,11 +66,11 @@ class _Walk:
     """The rest of the section, as an Arrow table."""
 
 
-def unreadable(reason: str) -> Failed:
-    return Failed(f"the state on disk cannot be read: {reason}")
+def unreadable(reason: str) -> disk.Failed:
+    return disk.Failed(f"the state on disk cannot be read: {reason}")
 
 
-def clients_of(db: DuckDBPyConnection, scope: Scope) -> Clients:
+def clients_of(db: DuckDBPyConnection, scope: Scope) -> disk.Clients:
     """Return the result of `ClientsOf`. Raises duckdb.Error."""
     return db.execute(
         f"""
@@ -122,7 +98,7 @@ class Reader:
         self._walk_numbers = count(1)
         self._lookup_keys = min(file.memory_mb // 2, LOOKUP_KEYS_MAX)
 
-    def read(self, query: PointQuery) -> Answered:
+    def read(self, query: disk.PointQuery) -> disk.Answered:
         """Execute a query. Raises duckdb.Error.
 
         Readers take no lock. Instead, the query is repeated if the group's scope changed while it ran.
@@ -138,34 +114,34 @@ class Reader:
                 if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
                     return answered
 
-    def _answer(self, query: PointQuery) -> Answered:
+    def _answer(self, query: disk.PointQuery) -> disk.Answered:
         match query:
-            case Lookup():
+            case disk.Lookup():
                 return query.answer(self._lookup(query))
-            case KeysIn():
+            case disk.KeysIn():
                 return query.answer(self._keys_in(query))
-            case RequestsOf():
+            case disk.RequestsOf():
                 return query.answer(self._requests_of(query))
-            case HistoryOf():
+            case disk.HistoryOf():
                 return query.answer(self._history_of(query))
-            case SaveRecords():
+            case disk.SaveRecords():
                 return query.answer(self._save(query))
-            case ClientsOf():
+            case disk.ClientsOf():
                 return query.answer(clients_of(self._cursor, self._holding))
-            case SnapshotRead():
-                mark = self.file.marks.get(query.group, Mark())
+            case disk.SnapshotRead():
+                mark = self.file.marks.get(query.group, disk.Mark())
                 if is_part(query.group) and not (mark.last and self._holding.number):
                     # The part was taken or dropped, or is not complete yet.
                     return query.answer(unreadable(f"it has no part {query.group}; restart the snapshot"))
                 with transaction(self._cursor, read_only=True):
                     return query.answer(self._chunks.read(self._holding, query))
-            case Export():
+            case disk.Export():
                 with transaction(self._cursor, read_only=True):
                     return query.answer(self._chunks.export(self._holding, query))
-            case ChangesRead():
+            case disk.ChangesRead():
                 with transaction(self._cursor, read_only=True):
                     rows = _page(read_changes(self._cursor, self._holding, query), query.bytes_max)
-                    return query.answer(OplogPage(read_forgotten(self._cursor, query.ranges), rows))
+                    return query.answer(disk.OplogPage(read_forgotten(self._cursor, query.ranges), rows))
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()
@@ -180,9 +156,10 @@ class Reader:
 
     # ---- records ----
 
-    def _lookup(self, query: Lookup) -> list[RecordRow]:
+    def _lookup(self, query: disk.Lookup) -> list[disk.RecordRow]:
         heads = self._read_keys("value_bytes", query.heads)
-        rows = [(key, Unread(length), *rest) for key, length, *rest in heads] + self._read_keys("value", query.whole)
+        rows: list[Row] = [(key, disk.Unread(length), *rest) for key, length, *rest in heads]
+        rows += self._read_keys("value", query.whole)
         large = [row for row in rows if row[1] is None]
         values = read_large(self._cursor, [(key, epoch, seq) for key, _, epoch, seq, _ in large])
         # A value that is gone was overwritten meanwhile, and the sender knows that.
@@ -200,9 +177,9 @@ class Reader:
                 rows += self._fetch(statement, [])
         return rows
 
-    def _save(self, query: SaveRecords) -> list[str]:
+    def _save(self, query: disk.SaveRecords) -> list[str]:
         """Export the records to one Parquet file per keyspace. Existing files are overwritten."""
-        table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, Mark())
+        table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Mark())
         if table is None or not mark.last:
             return []
         paths, records = [], f"FROM {table}"
@@ -231,7 +208,7 @@ class Reader:
 
     # ---- all keys ----
 
-    def _keys_in(self, query: KeysIn) -> KeyPage:
+    def _keys_in(self, query: disk.KeysIn) -> disk.KeyPage:
         """Return the next page of a walk over the keys, which sorts one section of them at a time.
 
         A transaction over the whole walk would block checkpoints, and all keys at once would take much memory.
@@ -242,13 +219,13 @@ class Reader:
         (start, range_end, *_), records = walk.ranges, records_in(self._holding.segments)
         if records and start >= walk.section_end:
             walk.section_end = min([end for end in walk.section_ends if end > start])
-            head = f"[value_bytes, epoch, seq, coalesce(expires_at, {NEVER_MS}), 0]::BIGINT[5] AS head"
+            head = f"[value_bytes, epoch, seq, coalesce(expires_at, {disk.NEVER_MS}), 0]::BIGINT[5] AS head"
             section = within(walk.ranges & Ranges([start, walk.section_end]))
             walk.rows = self._cursor.sql(
                 f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
             ).to_arrow_table()
         if walk.rows is None:
-            return KeyPage(0, range_end, [], b"")
+            return disk.KeyPage(0, range_end, [], b"")
         keys = walk.rows["key"][: query.count + 1].to_pylist()
         end = min(range_end, walk.section_end, *keys[query.count :])
         del keys[bisect_left(keys, end) :]
@@ -258,11 +235,11 @@ class Reader:
         self._walks = {group: other for group, other in self._walks.items() if group in self.file.marks}
         if walk.ranges:
             self._walks[query.group] = walk
-        return KeyPage(walk.number, end, keys, heads)
+        return disk.KeyPage(walk.number, end, keys, heads)
 
-    def _section_ends(self, query: KeysIn) -> list[bytes]:
+    def _section_ends(self, query: disk.KeysIn) -> list[bytes]:
         """Return tokens that divide the keys of a walk about evenly. Each section costs a scan, so there are few."""
-        records, keys = records_in(self._holding.segments), self.file.marks.get(query.group, Mark()).keys
+        records, keys = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Mark()).keys
         sections, ends = min(keys // SECTION_KEYS + 1, SECTIONS_MAX), None
         if records and sections > 1:
             sample = (
@@ -274,7 +251,7 @@ class Reader:
 
     # ---- requests and history ----
 
-    def _requests_of(self, query: RequestsOf) -> list[ClientRow]:
+    def _requests_of(self, query: disk.RequestsOf) -> list[disk.ClientRow]:
         """Read floors and requests in one transaction, because retention turns requests into floors."""
         scope, clients = self._holding, [*dict.fromkeys([client for client, _, _ in query.spans])]
 
@@ -295,13 +272,13 @@ class Reader:
             for client in clients
         ]
 
-    def _runs_in(self, spans: list[tuple[str, int, int]]) -> dict[str, list[RunRow]]:
+    def _runs_in(self, spans: list[tuple[str, int, int]]) -> dict[str, list[disk.RunRow]]:
         """Return the batches of each client that overlap its spans. A client with too many is left out."""
         clients, lows, highs = map(list, zip(*spans, strict=True))
         once = f"DISTINCT ON ({', '.join(REQUEST_KEY)})" if self._holding.sources else ""
         statement = _RUNS_IN.format(once=once, is_own=self._holding.own_requests, limit=REQUESTS_MAX + 1)
         rows = self._fetch(statement, [clients, lows, highs, min(lows), max(highs)])
-        runs: dict[str, list[RunRow]] = {client: [] for client in clients}
+        runs: dict[str, list[disk.RunRow]] = {client: [] for client in clients}
         if len(rows) <= REQUESTS_MAX:
             for row in rows:
                 runs[row[0]].append(_decode_request(row[1:]))
@@ -311,7 +288,7 @@ class Reader:
         half = {*[*runs][::2]}
         return self._runs_in([s for s in spans if s[0] in half]) | self._runs_in([s for s in spans if s[0] not in half])
 
-    def _history_of(self, query: HistoryOf) -> list[VersionRow]:
+    def _history_of(self, query: disk.HistoryOf) -> list[disk.VersionRow]:
         spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
         if not spaces:
             return []
@@ -330,7 +307,7 @@ def _page(rows: Iterable[OplogRow], bytes_max: int) -> list[OplogRow]:
     return page
 
 
-def _decode_request(row: Row) -> RunRow:
+def _decode_request(row: Row) -> disk.RunRow:
     first, packed, indexes, outcomes, digests, epoch, first_seq, time_ms, returned = row
     numbers = cbor2.loads(packed) if packed else first
     if isinstance(numbers, int):  # see `_pack_numbers` in state/flush.py

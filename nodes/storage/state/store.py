@@ -24,26 +24,8 @@ from typing import Any, TypeVar
 
 import duckdb
 
+from bus_kv.core import disk
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import (
-    Answered,
-    Clients,
-    ClientsOf,
-    Drop,
-    Failed,
-    Feed,
-    Flush,
-    Flushed,
-    Load,
-    Lookup,
-    Mark,
-    PointQuery,
-    RequestsOf,
-    ScanStep,
-    Sql,
-    StateEffect,
-    StateWrite,
-)
 from bus_kv.core.machine import Checkpointed, Event, FlushStalled, MaintenanceFailed
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
@@ -75,7 +57,7 @@ from nodes.storage.state.views import ScanRefused
 
 QUERIES_MAX = 4096
 """Capacity of each reader's queue. Further queries are refused."""
-LOOKUPS = (Lookup, RequestsOf, ClientsOf)
+LOOKUPS = (disk.Lookup, disk.RequestsOf, disk.ClientsOf)
 """Queries that gets, writes and scans wait for. They have their own thread, because the others may scan a table."""
 SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
@@ -113,7 +95,7 @@ ATTACH_TRIES_MAX = 150
 
 log = logging.getLogger("bus_kv.state")
 Item = TypeVar("Item")
-Read = TypeVar("Read", bound=PointQuery | ScanStep | Sql)
+Read = TypeVar("Read", bound=disk.PointQuery | disk.ScanStep | disk.Sql)
 
 
 @dataclass(slots=True)
@@ -170,14 +152,14 @@ class StateStore:
         """The reasons of the latest failures in a row, by task."""
         self._urgent_until_ns = 0
         self._maintained_ns = self._clock.now_ns()
-        self._taken_clients: dict[str, Clients] = {}
+        self._taken_clients: dict[str, disk.Clients] = {}
         """Clients of the last part taken. A retried flush needs them after the part is gone."""
         self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
-        self._flushes = SimpleQueue[StateWrite | None]()
+        self._flushes = SimpleQueue[disk.StateWrite | None]()
         """It needs no limit, because each group has at most one flush in progress."""
-        self._lookups, self._pages = SimpleQueue[PointQuery | None](), SimpleQueue[PointQuery | None]()
-        self._sqls, self._scan_steps = SimpleQueue[tuple[int, Sql] | None](), SimpleQueue[ScanStep | None]()
+        self._lookups, self._pages = SimpleQueue[disk.PointQuery | None](), SimpleQueue[disk.PointQuery | None]()
+        self._sqls, self._scan_steps = SimpleQueue[tuple[int, disk.Sql] | None](), SimpleQueue[disk.ScanStep | None]()
         self._sql_runner, self._sql_reads = SqlRunner(budget.sql_mb), SqlReads(self._file)
         self._closing = threading.Event()
         works: list[tuple[str, Callable[[], None]]] = [
@@ -191,7 +173,7 @@ class StateStore:
 
     # ---- recovery, before `start` ----
 
-    def marks(self) -> dict[str, Mark]:
+    def marks(self) -> dict[str, disk.Mark]:
         """Return the mark of each group and part."""
         return dict(self._file.marks)
 
@@ -202,7 +184,7 @@ class StateStore:
                 if not is_part(group):
                     self._file.drop(group)
 
-    def clients(self) -> dict[str, Clients]:
+    def clients(self) -> dict[str, disk.Clients]:
         """Return the highest known request number of each client, by group. Raises DiskError."""
         with disk_errors(self.path), self._file.cursor() as cursor:
             scopes = self._file.scopes.items()
@@ -216,16 +198,16 @@ class StateStore:
         for thread in self._threads:
             thread.start()
 
-    def submit(self, effect: StateEffect) -> None:
+    def submit(self, effect: disk.StateEffect) -> None:
         """Queue an effect without blocking. The result arrives as an event; for a flush, once it is durable."""
-        if isinstance(effect, Feed):
+        if isinstance(effect, disk.Feed):
             self._sql_runner.feed(effect)
-        elif isinstance(effect, StateWrite):
+        elif isinstance(effect, disk.StateWrite):
             self._note_urgency(effect)
             self._flushes.put(effect)
-        elif isinstance(effect, Sql):
+        elif isinstance(effect, disk.Sql):
             self._offer(effect, self._sqls, (self._clock.now_ns(), effect), SQL_QUERIES_MAX)
-        elif isinstance(effect, ScanStep):
+        elif isinstance(effect, disk.ScanStep):
             self._offer(effect, self._scan_steps, effect, QUERIES_MAX)
         else:
             self._offer(effect, self._lookups if isinstance(effect, LOOKUPS) else self._pages, effect, QUERIES_MAX)
@@ -234,7 +216,7 @@ class StateStore:
         if queue.qsize() < items_max:
             queue.put(item)
         elif not self._closing.is_set():
-            self._on_event(query.answer(Failed("the state on disk is overloaded")))
+            self._on_event(query.answer(disk.Failed("the state on disk is overloaded")))
 
     def _take(self, queue: SimpleQueue[Item], timeout_s: float | None = None) -> Item | None:
         """Return the next item, or None on timeout or if the store is closing."""
@@ -271,7 +253,7 @@ class StateStore:
 
     # ---- queries ----
 
-    def _serve(self, queries: SimpleQueue[PointQuery | None], reader: Reader) -> None:
+    def _serve(self, queries: SimpleQueue[disk.PointQuery | None], reader: Reader) -> None:
         while (query := self._take(queries)) is not None:
             self._on_event(self._execute(query, reader.read))
 
@@ -281,7 +263,7 @@ class StateStore:
             spent_ns = self._clock.now_ns() - offered_ns + query.spent_ms * MILLISECOND_NS
             if spent_ns > query.timeout_ms * MILLISECOND_NS:
                 # The client has already timed out.
-                self._on_event(query.answer(Failed("too many queries at once; send it again later", "SQL_FAILED")))
+                self._on_event(query.answer(disk.Failed("too many queries at once; send it again later", "SQL_FAILED")))
                 continue
             run = partial(self._sql_runner.run, spent_ns=spent_ns, ask=self._on_event)
             self._on_event(self._execute(query, run))
@@ -296,13 +278,13 @@ class StateStore:
             reads.expire()
         reads.expire(everything=True)
 
-    def _execute(self, query: Read, read: Callable[[Read], Answered]) -> Answered:
+    def _execute(self, query: Read, read: Callable[[Read], disk.Answered]) -> disk.Answered:
         try:
             return read(query)
         except BusKVError as error:  # of a user's SQL
-            return query.answer(Failed(error.message, error.code))
+            return query.answer(disk.Failed(error.message, error.code))
         except ScanRefused as error:
-            return query.answer(Failed(str(error)))
+            return query.answer(disk.Failed(str(error)))
         except duckdb.Error as error:
             if is_corruption(error):
                 self._on_failure(explain(self.path, error))
@@ -336,8 +318,8 @@ class StateStore:
             log.exception("the state failed")
             self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
 
-    def _note_urgency(self, effect: StateWrite) -> None:
-        if isinstance(effect, Flush) and (effect.is_urgent or effect.gives or effect.takes):
+    def _note_urgency(self, effect: disk.StateWrite) -> None:
+        if isinstance(effect, disk.Flush) and (effect.is_urgent or effect.gives or effect.takes):
             self._urgent_until_ns = self._clock.now_ns() + int(URGENT_S * SECOND_NS)
 
     @property
@@ -352,19 +334,19 @@ class StateStore:
         due_ns = max(due_ns, self._urgent_until_ns)
         return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
 
-    def _write_until_done(self, effect: StateWrite) -> Answered:
+    def _write_until_done(self, effect: disk.StateWrite) -> disk.Answered:
         """Write an effect, retrying while space or memory is short.
 
         An invalid snapshot chunk is reported as a failure and does not stop the node, because another node sent it.
         """
-        is_chunk = isinstance(effect, Load) and bool(effect.table or effect.mark)
+        is_chunk = isinstance(effect, disk.Load) and bool(effect.table or effect.mark)
         stall, result = "", None
         while result is None:
             try:
                 result = self._write(effect)
             except Exception as error:
                 if is_chunk and is_bad_input(error):
-                    result = effect.answer(Failed(first_line(error)))
+                    result = effect.answer(disk.Failed(first_line(error)))
                     log.warning("invalid snapshot chunk for %s: %s", effect.group, first_line(error))
                 elif not isinstance(error, duckdb.Error):
                     raise
@@ -377,18 +359,18 @@ class StateStore:
             self._on_event(FlushStalled(""))
         return result
 
-    def _write(self, effect: StateWrite) -> Answered:
+    def _write(self, effect: disk.StateWrite) -> disk.Answered:
         if not self._file.has_pieces:
             self._convert()  # its first step, so that a new file never gets a large value in one row
-        if isinstance(effect, Flush):
+        if isinstance(effect, disk.Flush):
             return effect.answer(self._flush(effect))
-        if isinstance(effect, Drop):
+        if isinstance(effect, disk.Drop):
             self._file.drop(effect.group)
         else:
             self._load(effect)
         return effect.answer(None)
 
-    def _load(self, load: Load) -> None:
+    def _load(self, load: disk.Load) -> None:
         mark = self._file.marks.get(load.group)
         if not load.table and load.mark is None:
             self._file.clear(load.group)
@@ -400,7 +382,7 @@ class StateStore:
         elif load.chunk:
             self._writer.load(load)
 
-    def _flush(self, flush: Flush) -> Flushed:
+    def _flush(self, flush: disk.Flush) -> disk.Flushed:
         file, group, part = self._file, flush.group, flush.mark.handed.part
         if group not in file.marks:
             file.clear(group)
@@ -408,14 +390,14 @@ class StateStore:
             self._prepare(flush)
             self._flushed_bytes += self._writer.write(flush)
         clients = self._taken_clients[part] if flush.takes else ()
-        return Flushed(file.marks[group], file.marks[part] if flush.gives else None, clients)
+        return disk.Flushed(file.marks[group], file.marks[part] if flush.gives else None, clients)
 
-    def _prepare(self, flush: Flush) -> None:
+    def _prepare(self, flush: disk.Flush) -> None:
         """Read the clients of a part that the flush takes, and assign a space to its other new ranges."""
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
-            assert file.marks.get(handed.part, Mark()).last, "H5: the taker has the whole part"
+            assert file.marks.get(handed.part, disk.Mark()).last, "H5: the taker has the whole part"
             ranges -= handed.ranges
             with file.cursor() as cursor:
                 self._taken_clients = {handed.part: clients_of(cursor, file.scopes[handed.part])}
@@ -437,10 +419,10 @@ class StateStore:
         if is_new:
             self._checkpoint()  # a new table must not depend on WAL replay
 
-    def _free_batches(self, effect: StateWrite) -> None:
+    def _free_batches(self, effect: disk.StateWrite) -> None:
         """Free the flushed batches in small steps, so that the event loop gets the GIL in between."""
         freed = 0
-        while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
+        while isinstance(effect, disk.Flush) and effect.batches and not self._closing.is_set():
             freed += len(effect.batches.pop().batch)
             if freed >= FREED_AT_ONCE and (self._flushes.empty() or not self._is_urgent):
                 freed = 0

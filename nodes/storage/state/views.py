@@ -20,20 +20,7 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core.disk import ShardBounds
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of
 from bus_kv.protocol.sql import Condition, Scan
-from nodes.storage.schema import (
-    COUNTED,
-    HELD,
-    USER_KEY,
-    VIEWS,
-    blob,
-    held_in,
-    index_among,
-    indexes_among,
-    quoted,
-    scalar,
-    unexpired,
-    within,
-)
+from nodes.storage import schema
 from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
 from nodes.storage.state.layout import StateSegment
 from nodes.storage.state.values import IS_LARGE, with_large
@@ -56,9 +43,8 @@ COMPARISONS = {
 _CONSTANTS = {"BLOB": bytes, "BIGINT": int, "VARCHAR": str, "TIMESTAMP": str}
 _NAMES = ("keyspace", "shard", "group_id")
 _VALUES = frozenset(["value", "value_text"])
-_ANY_KEY = (
-    f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, {USER_KEY['hash']}, {USER_KEY['range']})"
-)
+_IS_HASHED = f"get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1"
+_ANY_KEY = f"if({_IS_HASHED}, {schema.USER_KEY['hash']}, {schema.USER_KEY['range']})"
 
 
 class ScanRefused(Exception):
@@ -95,15 +81,15 @@ class Scans:
         if not shards:
             return
         names = _expressions(group, view, shards, own, scan["visible"])
-        known = COUNTED | VIEWS[view]
+        known = schema.COUNTED | schema.VIEWS[view]
         listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
         source = segment.table if view == "kv" else f"state.{view}"
         parameters: list[Any] = []
         chosen = [_in_shards(view, shards, segment, ranges)]
         if view == "locks":
-            source, parameters = HELD, held_in(mark.held)
+            source, parameters = schema.HELD, schema.held_in(mark.held)
         elif view == "kv":
-            is_live, parameters = unexpired(mark)
+            is_live, parameters = schema.unexpired(mark)
             chosen.append(is_live)
         is_chosen, tests, constants = " AND ".join(chosen), ["true"], []
         for column, comparison, constant in conditions:
@@ -127,7 +113,7 @@ class Scans:
 
     @cached_property
     def _has_large(self) -> bool:
-        has_table = scalar(self._db, "SELECT count(*) FROM duckdb_tables() WHERE table_name = 'large'")
+        has_table = schema.scalar(self._db, "SELECT count(*) FROM duckdb_tables() WHERE table_name = 'large'")
         return bool(has_table and self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
 
     def _pieces(
@@ -153,19 +139,19 @@ class Scans:
             piece = f"rowid >= {start} AND rowid < {start + rows}"
             if has_values and rows > 1:
                 sizes = f"SELECT sum(value_bytes) FROM {source} WHERE {piece}"
-                if (scalar(self._db, sizes) or 0) > PIECE_BYTES:
+                if (schema.scalar(self._db, sizes) or 0) > PIECE_BYTES:
                     rows //= 2
                     continue
             yield piece
             # Overwrites leave gaps between rowids, which may be much wider than the table.
-            start = scalar(self._db, f"SELECT min(rowid) FROM {source} WHERE rowid >= {start + rows}")
+            start = schema.scalar(self._db, f"SELECT min(rowid) FROM {source} WHERE rowid >= {start + rows}")
             rows = min(2 * rows, PIECE_ROWS)
 
 
 def _check(scan: Scan) -> None:
     """Raise ScanRefused unless the view has the columns, and each constant has the type of its column."""
     try:
-        known = COUNTED | VIEWS[scan["view"]]
+        known = schema.COUNTED | schema.VIEWS[scan["view"]]
         if not scan["columns"] or len(known.keys() & scan["columns"]) < len(scan["columns"]):
             raise ValueError
         for column, comparison, constant in scan["conditions"]:
@@ -212,10 +198,10 @@ def _are_few_keys(shards: Sequence[ShardBounds]) -> bool:
 def _in_shards(view: str, shards: Sequence[ShardBounds], segment: StateSegment, own: Ranges) -> str:
     """Return the condition for the rows of these shards."""
     if _are_few_keys(shards):  # this form uses the index
-        return f"key IN ({', '.join([blob(shard.start) for shard in shards])})"
+        return f"key IN ({', '.join([schema.blob(shard.start) for shard in shards])})"
     ranges = Ranges.of([shard[:2] for shard in shards])
     is_all = view in ("kv", "oplog") and ranges == own
-    return segment.own_keys if is_all else within(ranges)
+    return segment.own_keys if is_all else schema.within(ranges)
 
 
 def _expressions(
@@ -224,14 +210,14 @@ def _expressions(
     """Return the placeholders of VIEWS for rows of these shards. `own` lists all shards that the group serves."""
     policies = {keyspace_in(shard.start)[1] for shard in shards}
     names = {
-        "group": quoted(group),
+        "group": schema.quoted(group),
         "keyspace": _named([(shard.start, shard.keyspace) for shard in shards]),
         "shard": _named([(shard.start, shard.shard) for shard in shards]),
-        "key": USER_KEY[policies.pop()] if len(policies) == 1 else _ANY_KEY,
+        "key": schema.USER_KEY[policies.pop()] if len(policies) == 1 else _ANY_KEY,
     }
     names["participants"] = "participants"
     if visible is not None:
-        is_visible = f"lambda name: contains({quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
+        is_visible = f"lambda name: contains({schema.quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
         kept = f"list_filter(string_split(participants, ','), {is_visible})"
         names["participants"] = f"array_to_string({kept}, ',')"
     if view == "txns":
@@ -243,11 +229,11 @@ def _expressions(
 def _participants(shards: Sequence[ShardBounds]) -> str:
     """Return an expression for the distinct shards of a transaction: the home first, deleted ones omitted."""
     if len(shards) == 1:
-        return quoted(shards[0].shard)
+        return schema.quoted(shards[0].shard)
     starts = {b"": ""}
     for shard in shards:
         starts |= {shard.start: shard.shard, shard.end: ""}
-    places = indexes_among([*starts], "[key] || list_sort(tokens)")
+    places = schema.indexes_among([*starts], "[key] || list_sort(tokens)")
     names = f"list_select({_listed(starts.values())}, {places})"
     is_skipped = "name = '' OR contains(',' || joined || ',', ',' || name || ',')"
     return f"list_reduce({names}, lambda joined, name: if({is_skipped}, joined, joined || ',' || name))"
@@ -257,9 +243,9 @@ def _named(starts: Sequence[tuple[bytes, str]]) -> str:
     """Return an expression that maps a row's token to a name. Each name applies up to the next start."""
     changes = [now for i, now in enumerate(starts) if not i or now[1] != starts[i - 1][1]]
     bounds, names = zip(*changes, strict=True)
-    return f"{_listed(names)}[1 + {index_among(bounds[1:])}]"
+    return f"{_listed(names)}[1 + {schema.index_among(bounds[1:])}]"
 
 
 def _listed(ids: Iterable[str]) -> str:
     """Return an SQL list of these ids. Ids contain no commas."""
-    return f"string_split({quoted(','.join(ids))}, ',')"
+    return f"string_split({schema.quoted(','.join(ids))}, ',')"
