@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
@@ -66,8 +65,7 @@ class Calls(Struct, gc=False):
         return Calls(self.verb, self.scope, self.replies[start:end], self.bodies[start:end], headers, self.is_direct)
 
 
-@dataclass(slots=True)
-class Responded:
+class Responded(Struct):
     """The reply to a `SendRequest`. `body` is None if the subject has no subscriber (NATS "no responders")."""
 
     correlation: int
@@ -80,15 +78,13 @@ class AppendCompleted(Struct):
     ticket: int
 
 
-@dataclass(slots=True)
-class AppendStalled:
+class AppendStalled(Struct):
     """The log cannot write because the disk is full. It retries by itself, and keeps the order of appends."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class Stored:
+class Stored(Struct):
     """The result of `StoreGet` or `StoreCas`.
 
     Without a failure, `document` is None for a missing key and empty for an unreadable value. With `conflict` the
@@ -102,29 +98,25 @@ class Stored:
     conflict: bool = False
 
 
-@dataclass(slots=True)
-class FlushStalled:
+class FlushStalled(Struct):
     """The state cannot write because the disk is full. It retries by itself. An empty reason ends the stall."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class MaintenanceFailed:
+class MaintenanceFailed(Struct):
     """Upkeep of the state, such as a checkpoint, has failed and will be retried. An empty reason ends that."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class Checkpointed:
+class Checkpointed(Struct):
     """DuckDB's main file contains each group's log up to these seqs, independently of its write-ahead log."""
 
     lasts: dict[str, int]
 
 
-@dataclass(slots=True)
-class RowsWanted:
+class RowsWanted(Struct):
     """The process of an SQL query waits for the next piece of a scan. `Feed` is the answer."""
 
     ticket: int
@@ -176,8 +168,7 @@ class Relay(Struct, gc=False):
     bodies: Sequence[bytes]
 
 
-@dataclass(slots=True)
-class SendRequest:
+class SendRequest(Struct):
     """Publish a request. Its reply arrives as `Responded`. The machine handles the timeout."""
 
     correlation: int
@@ -186,8 +177,7 @@ class SendRequest:
     headers: Mapping[str, str] | None = None
 
 
-@dataclass(slots=True)
-class Subscribe:
+class Subscribe(Struct):
     """Subscribe to a channel of a shard, a group or the process. With `active` False, unsubscribe.
 
     For a channel of the process, `name` is the subject.
@@ -200,14 +190,12 @@ class Subscribe:
     """How often the process is in the subject's queue group. A later effect may change the number."""
 
 
-@dataclass(slots=True)
-class StoreGet:
+class StoreGet(Struct):
     correlation: int
     key: str
 
 
-@dataclass(slots=True)
-class StoreCas:
+class StoreCas(Struct):
     """Store `document` under `key` if the key is still at `revision`. Revision 0 means that the key does not exist."""
 
     correlation: int
@@ -216,28 +204,24 @@ class StoreCas:
     document: dict[str, Any]
 
 
-@dataclass(slots=True)
 class ReadFailovers(DiskQuery[list[bytes]]):
     """Read the bodies of the failover events that JetStream has kept, oldest first."""
 
 
-@dataclass(slots=True)
-class Halt:
+class Halt(Struct):
     """End the process with an exit code and a message for the operator."""
 
     exit_code: int
     message: str
 
 
-@dataclass(slots=True)
-class Warn:
+class Warn(Struct):
     """Log a warning for the operator."""
 
     message: str
 
 
-@dataclass(slots=True)
-class Note:
+class Note(Struct):
     """Log an informational line for the operator."""
 
     message: str
@@ -251,8 +235,7 @@ def notes_of(changes: Sequence[str]) -> list[Note]:
     return notes
 
 
-@dataclass(slots=True)
-class Span:
+class Span(Struct):
     """A finished step of a traced request (core/tracing.py)."""
 
     name: str
@@ -262,7 +245,7 @@ class Span:
     """Empty for the root of a trace."""
     start_ns: int
     attributes: Mapping[str, object]
-    links: list[TraceContext] = field(default_factory=list)
+    links: list[TraceContext] = []
     end_ns: int = 0
     failure: str = ""
     """The error code, if the step failed."""
