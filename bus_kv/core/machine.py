@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from bus_kv.core.disk import Answered, Append, DiskQuery, Feed, Trim
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.protocol.codec import TraceContext
+from bus_kv.protocol.codec import Count, Text, TraceContext
 from bus_kv.protocol.sql import Condition
 from bus_kv.protocol.verbs import OPERATIONS
 
@@ -120,12 +120,12 @@ class RowsWanted(Struct):
     """The process of an SQL query waits for the next piece of a scan. `Feed` is the answer."""
 
     ticket: int
-    scan: int
+    scan: Count
     """Counts the scans of a query from 1."""
-    view: str
-    columns: list[str]
+    view: Text
+    columns: list[Text]
     conditions: list[Condition]
-    views: list[str]
+    views: list[Text]
     """All views that the query names."""
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, TypeAlias, TypedDict
 from msgspec import Meta
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, Text
+from bus_kv.protocol.codec import Id, Text
 from bus_kv.protocol.ranges import PREFIX_BYTES
 
 _SHARD = {"keyspace": "VARCHAR", "shard": "VARCHAR"}
@@ -99,16 +99,6 @@ SCANS_MAX = 16
 Condition: TypeAlias = tuple[Text, Literal["==", "!=", "<", "<=", ">", ">="], Any]
 """A column, a comparison and a constant. The state checks that the constant has the type of the column."""
 _Token: TypeAlias = Annotated[bytes, Meta(min_length=PREFIX_BYTES)]
-
-
-class Wanted(TypedDict):
-    """The request of a query's process for the next piece of a scan: see `RowsWanted`."""
-
-    scan: Count
-    view: Text
-    columns: list[Text]
-    conditions: list[Condition]
-    views: list[Text]
 
 
 class Scan(TypedDict):

@@ -23,7 +23,6 @@ from bus_kv.core.machine import RowsWanted
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable, SqlFailed, from_body
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.sql import Wanted
 from nodes.storage.sandbox.check import out_of_memory, too_large, too_slow
 
 COMMAND = (sys.executable, "-P", "-m", "nodes.storage.sandbox.worker")
@@ -96,7 +95,7 @@ class SqlRunner:
                 if room < 0:
                     raise too_large(f"{sql.bytes_max} bytes")
             elif "scan" in message:
-                ask(RowsWanted(sql.ticket, **shaped(message, Wanted)))
+                ask(shaped({**message, "ticket": sql.ticket}, RowsWanted))
                 piece = self._feeds[sql.ticket].get(timeout=left_s())
                 if piece is None:
                     raise ShardUnavailable("the query was stopped; send it again")
