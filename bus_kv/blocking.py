@@ -163,20 +163,9 @@ class DistributedKVDB:
         timeout_s: float | None = 60.0,
     ) -> BlockingWatch:
         """Begin a watch: `for change in db.watch("jobs/")`. See `Client.watch`."""
-        watch = self._live.run(
-            self._invoke(
-                Client.watch,
-                prefix,
-                key=key,
-                since=since,
-                values=values,
-                keys_only=keys_only,
-                details=details,
-                keyspace=keyspace,
-                timeout_s=timeout_s,
-            )
-        )
-        return BlockingWatch(watch, self._live)
+        background, flags = self._live, {"values": values, "keys_only": keys_only, "details": details}
+        call = self._invoke(Client.watch, prefix, key=key, since=since, keyspace=keyspace, timeout_s=timeout_s, **flags)
+        return BlockingWatch(background.run(call), background)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result, for example `db.wait(receipt.all())`."""

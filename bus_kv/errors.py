@@ -31,6 +31,7 @@ from typing import Any, ClassVar, NotRequired, TypedDict, Unpack, final
 
 _HEAD_CHARS = 100
 _RESEND = re.compile(r"[;,] send it again( with the same request_id)?( to find out)?")
+"""The advice in a message. Nodes send it only as text, and other errors quote that text, so no flag can mark it."""
 
 
 class ErrorDetail(TypedDict, total=False):

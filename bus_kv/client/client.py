@@ -17,6 +17,7 @@ from contextlib import suppress
 from itertools import accumulate, repeat
 from typing import Any, Self
 
+from bus_kv.client import queries
 from bus_kv.client.admin import Administration
 from bus_kv.client.arguments import (
     Text,
@@ -32,17 +33,6 @@ from bus_kv.client.arguments import (
 )
 from bus_kv.client.calls import PendingCall
 from bus_kv.client.keyspace_session import KeyspaceSession
-from bus_kv.client.queries import (
-    HISTORY,
-    OPERATION,
-    SCAN,
-    BusStatusClient,
-    arrow_table,
-    count_pages,
-    pages,
-    range_fields,
-    sql_pages,
-)
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
@@ -136,7 +126,7 @@ class Client(Administration):
         self._clock = Clock()
         self._metrics = ClientMetrics(self._clock)
         self._bus = NatsBus(options, self._on_restored)
-        self._status = BusStatusClient(self.call, knobs.client_timeout_s)
+        self._status = queries.BusStatusClient(self.call, knobs.client_timeout_s)
         self._session: Session
         self._driver: Driver
         self._loop: asyncio.AbstractEventLoop
@@ -280,7 +270,7 @@ class Client(Administration):
         """Start a span that ends with the future, and return its trace context."""
         assert self._tracer is not None
         more = {"db.operation.batch.size": count} if count > 1 else {}
-        return self._tracer.begin(future, operation, keyspace, not self._session.dirty, more)
+        return self._tracer.begin(future, operation, keyspace, more, is_first=not self._session.dirty)
 
     # ---- other single-key writes ----
 
@@ -345,7 +335,7 @@ class Client(Administration):
         fields = given(**body) | given(by=by)
         fields |= Body(ttl_ms=body["ttl_ms"]) if kind == TOUCH else {}  # null removes the TTL
         fields |= {} if condition is LEFT_OUT else Body(if_version=condition)
-        reply = await OPERATION[b.KIND_NAMES[kind]].send(self.call, fields | given(request_id=request_id))
+        reply = await queries.OPERATION[b.KIND_NAMES[kind]].send(self.call, fields | given(request_id=request_id))
         version = b.as_version(reply["version"]) if reply["version"] else None
         receipt = (reply["shard"], version, reply["found"], reply["consistency"], self._status)
         return Count(*receipt, text=value.decode()) if (value := reply.get("value")) else Receipt(*receipt)
@@ -468,12 +458,13 @@ class Client(Administration):
         Each page of up to `page_size` entries is a snapshot; the scan as a whole is not. In a keyspace with policy
         "hash", entries come in hash order and every scan reads the entire keyspace.
         """
-        fields = range_fields(start, end, prefix, keyspace, consistency)
+        fields = queries.range_fields(start, end, prefix, keyspace, consistency)
         check_kind("reverse", reverse, bool)
         check_kind("keys_only", keys_only, bool)
         check_limit(limit)
         check_whole("page_size", page_size, 1, SCAN_LIMIT_MAX)
-        replies = pages(self.call, SCAN, fields | given(reverse=reverse, keys_only=keys_only), limit, page_size)
+        fields |= given(reverse=reverse, keys_only=keys_only)
+        replies = queries.pages(self.call, queries.SCAN, fields, limit, page_size)
         return (Entry.from_wire(item) async for page in replies for item in page["items"])
 
     async def count(
@@ -486,14 +477,14 @@ class Client(Administration):
         keyspace: str = "default",
     ) -> int:
         """Return the number of keys in [start, end) or with a prefix. Like a scan, the count is not a snapshot."""
-        fields = range_fields(start, end, prefix, keyspace, consistency)
-        return await count_pages(self.call, fields)
+        fields = queries.range_fields(start, end, prefix, keyspace, consistency)
+        return await queries.count_pages(self.call, fields)
 
     def history(self, key: Text, *, limit: int | None = None, keyspace: str = "default") -> AsyncIterator[PastVersion]:
         """Iterate over the retained writes of a key, newest first, up to `limit` (default: all)."""
         check_scope(keyspace, None)
         check_limit(limit)
-        replies = pages(self.call, HISTORY, given(key=as_key(key), keyspace=keyspace), limit)
+        replies = queries.pages(self.call, queries.HISTORY, given(key=as_key(key), keyspace=keyspace), limit)
         return (PastVersion.from_wire(past) async for page in replies for past in page["versions"])
 
     def watch(
@@ -518,7 +509,7 @@ class Client(Administration):
         Raises CursorTooOld if changes are missing, and ShardUnavailable after an outage of more than `timeout_s`
         seconds (None: never).
         """
-        fields = range_fields(None, None, prefix, keyspace, None)
+        fields = queries.range_fields(None, None, prefix, keyspace, None)
         if key is not None:
             if prefix is not None:
                 raise MalformedRequest("a watch has either a prefix or a key")
@@ -537,12 +528,12 @@ class Client(Administration):
 
         docs/reference/sql.md lists views and limits. Raises SqlRefused or SqlFailed.
         """
-        replies = await sql_pages(self._call_live_node, query, keyspace)
+        replies = await queries.sql_pages(self._call_live_node, query, keyspace)
         return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
 
     async def sql_arrow(self, query: str, *, keyspace: str | None = None) -> Any:
         """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
-        return arrow_table(await sql_pages(self._call_live_node, query, keyspace, format="arrow"))
+        return queries.arrow_table(await queries.sql_pages(self._call_live_node, query, keyspace, format="arrow"))
 
     # ---- batches and transactions ----
 

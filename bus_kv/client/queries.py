@@ -76,10 +76,9 @@ def range_fields(
 ) -> dict[str, object]:
     """Validate a scan's bounds and return its request fields."""
     check_scope(keyspace, consistency)
-    bounds = {"start": start, "end": end, "prefix": prefix}
-    return {n: as_bytes(b, n) for n, b in bounds.items() if b is not None} | given(
-        keyspace=keyspace, consistency=consistency
-    )
+    named = {"start": start, "end": end, "prefix": prefix}
+    bounds = {name: as_bytes(bound, name) for name, bound in named.items() if bound is not None}
+    return bounds | given(keyspace=keyspace, consistency=consistency)
 
 
 async def sql_pages(
@@ -144,20 +143,14 @@ class BusStatusClient:
                             raise
                         state, last_error = "unknown", error
                     if state == "rolled_back":
-                        raise _rolled_back(receipt)
+                        why = "its primary was lost before a majority had it; write it again"
+                        text = f"{_name(receipt)} was rolled back: {why}"
+                        raise ConsistencyNotMet(text, met="rolled_back", version=receipt.version or ())
                     if not receipt.is_known_at(level):
                         await self._pause(pause_s)
                         pause_s = min(2 * pause_s, _PAUSE_S_MAX)
         except TimeoutError:
             raise _not_reached(receipt, level, last_error) from None
-
-
-def _rolled_back(receipt: Receipt) -> BusKVError:
-    return ConsistencyNotMet(
-        f"{_name(receipt)} was rolled back: its primary was lost before a majority had it; write it again",
-        met="rolled_back",
-        version=receipt.version or (),
-    )
 
 
 def _not_reached(receipt: Receipt, level: str, last_error: BusKVError | None) -> BusKVError:

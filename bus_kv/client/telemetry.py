@@ -9,7 +9,6 @@ import re
 import sys
 from collections.abc import Mapping
 from functools import partial
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -45,12 +44,7 @@ class CallTracer:
         self._tracer = api.get_tracer("bus_kv", bus_kv.__version__)
 
     def begin(
-        self,
-        future: asyncio.Future[Any],
-        operation: str,
-        keyspace: str,
-        is_first: bool = True,
-        more: Mapping[str, Any] = MappingProxyType({}),
+        self, future: asyncio.Future[Any], operation: str, keyspace: str, more: Mapping[str, Any], is_first: bool = True
     ) -> str:
         """Start a span that ends with the future. Return its traceparent, or "" if it is not sampled.
 
@@ -82,7 +76,7 @@ class CallTracer:
         if VERBS.get(verb, OTHER_VERB).kind == "status":
             return ""
         more = {"db.query.summary": query_summary(fields.get("query"))} if verb == "sql" else {}
-        return self.begin(future, verb, fields.get("keyspace", "default"), more=more)
+        return self.begin(future, verb, fields.get("keyspace", "default"), more)
 
     def _end(self, span: Span, future: asyncio.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()

@@ -7,10 +7,9 @@ that it reads. The commit sends both, and is refused if one of these keys has ch
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
@@ -368,7 +367,7 @@ class KeyLocks:
         # A fixed order prevents deadlocks.
         locks = [self._locks.setdefault(ref, asyncio.Lock()) for ref in sorted(wanted)]
         async with AsyncExitStack() as held:
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 async with asyncio.timeout(min(timeout_s, LOCK_TIMEOUT_S)):
                     for lock in locks:
                         await held.enter_async_context(lock)

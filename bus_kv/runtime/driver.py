@@ -12,32 +12,8 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+from bus_kv.core import machine as m
 from bus_kv.core.disk import Append, DiscardedRead, Failed, LogRead, StateEffect, Trim
-from bus_kv.core.machine import (
-    CALLS,
-    PLAIN,
-    REQUESTS,
-    WEIGHT,
-    Calls,
-    Event,
-    Halt,
-    Inbox,
-    Machine,
-    Note,
-    Publish,
-    ReadFailovers,
-    Received,
-    Relay,
-    Replies,
-    SendRequest,
-    Span,
-    StoreCas,
-    Stored,
-    StoreGet,
-    Subscribe,
-    Warn,
-    turn,
-)
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
@@ -49,7 +25,7 @@ log = logging.getLogger("bus_kv")
 
 LATE_NS = 50 * MILLISECOND_NS
 LATE_PAUSE_S = 0.002
-_NOTHING = Inbox(0, 0)
+_NOTHING = m.Inbox(0, 0)
 _LOG_READS = (LogRead, DiscardedRead)
 
 
@@ -80,7 +56,7 @@ class Driver:
 
     def __init__(
         self,
-        machine: Machine,
+        machine: m.Machine,
         bus: NatsBus,
         clock: Clock,
         *,
@@ -91,10 +67,10 @@ class Driver:
         log: DiskLog | None = None,
         state: State | None = None,
         subjects: dict[str, tuple[Callable[[str], str], str]] | None = None,
-        refuse: Callable[[Received | Calls], Publish | Replies | None] | None = None,
-        express: Callable[[Received], Publish | None] | None = None,
+        refuse: Callable[[m.Received | m.Calls], m.Publish | m.Replies | None] | None = None,
+        express: Callable[[m.Received], m.Publish | None] | None = None,
         after_turn: Callable[[], None] = lambda: None,
-        trace: Callable[[Span], None] = lambda _: None,
+        trace: Callable[[m.Span], None] = lambda _: None,
         failovers: Callable[[], Awaitable[list[tuple[str, bytes]]]] | None = None,
     ) -> None:
         """Create a driver.
@@ -108,16 +84,16 @@ class Driver:
         - `failovers`: performs `ReadFailovers`. It raises BusError.
         """
         self.machine = machine
-        self.halt: Halt | None = None
+        self.halt: m.Halt | None = None
         self._bus, self._clock, self._store, self._log = bus, clock, store, log
         self._requests = requests or bus
         self._state = state
         self._subjects = subjects or {}
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
         self._trace, self._failovers = trace, failovers
-        self._inbox = Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
+        self._inbox = m.Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
         self._loop = asyncio.get_running_loop()
-        self._running: asyncio.Future[Halt] | None = None
+        self._running: asyncio.Future[m.Halt] | None = None
         """What `run` waits for. Turns run only meanwhile."""
         self._next_turn: asyncio.Handle | asyncio.Task[None] | None = None
         """What will start the next turn, if one is scheduled."""
@@ -146,12 +122,12 @@ class Driver:
 
     # ---- events in ----
 
-    def offer(self, event: Event) -> None:
+    def offer(self, event: m.Event) -> None:
         """Queue an event, and schedule a turn."""
         self._inbox.add(event, self._clock.now_ns())
         self._schedule()
 
-    def handle(self, event: Event) -> None:
+    def handle(self, event: m.Event) -> None:
         """Like `offer`, but run the turn at once. The caller must be the event loop itself."""
         self._inbox.add(event, self._clock.now_ns())
         self._turn_now()
@@ -167,8 +143,8 @@ class Driver:
 
         If the subject ends with `>`, the tokens that match it become the event's `scope`.
         """
-        is_spare = channel == WEIGHT
-        channel = PLAIN if is_spare else channel
+        is_spare = channel == m.WEIGHT
+        channel = m.PLAIN if is_spare else channel
         name_at = -2 if channel in ("shard", "read", "replicate") else -1
         scope_at = subject.count(".") if subject.endswith(".>") else 0
         is_direct = subject.removesuffix(".>").endswith(".verb.*")
@@ -176,14 +152,14 @@ class Driver:
         def on_messages(messages: Messages) -> None:
             tokens, now_ns = messages.subject.decode(errors="replace").split(".", scope_at or -1), self._clock.now_ns()
             name, scope = tokens[-2:] if scope_at else (tokens[name_at], "")
-            if channel == PLAIN and name in CALLS:
-                calls = Calls(name, scope, messages.replies, messages.bodies, messages.headers, is_direct)
+            if channel == m.PLAIN and name in m.CALLS:
+                calls = m.Calls(name, scope, messages.replies, messages.bodies, messages.headers, is_direct)
                 if (refused := self._inbox.add_calls(calls, now_ns)) is not None:
                     self._refuse_all([refused])
                 return
             for i, body in enumerate(messages.bodies):
                 reply = messages.replies[i].decode(errors="replace")
-                message = Received(channel, name, body, reply, messages.headers.get(i), scope)
+                message = m.Received(channel, name, body, reply, messages.headers.get(i), scope)
                 if reply and self._express is not None and (answer := self._express(message)) is not None:
                     self._perform(answer)
                     self._bus.write()
@@ -192,22 +168,22 @@ class Driver:
 
         bus = self._bus_of(channel)
         return bus.listen(
-            subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=channel == PLAIN
+            subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=channel == m.PLAIN
         )
 
     def _bus_of(self, channel: str) -> NatsBus:
-        return self._requests if channel in (*REQUESTS, WEIGHT) else self._bus
+        return self._requests if channel in (*m.REQUESTS, m.WEIGHT) else self._bus
 
-    def replace(self, machine: Machine) -> None:
+    def replace(self, machine: m.Machine) -> None:
         """Use another machine from the next `run` on. Queued events are dropped."""
         self.machine, self._deadline_ns = machine, 0
         self._inbox.clear()
 
     # ---- the turn ----
 
-    async def run(self) -> Halt:
+    async def run(self) -> m.Halt:
         """Run turns until the machine halts. Raises what the machine raises."""
-        running: asyncio.Future[Halt] = self._loop.create_future()
+        running: asyncio.Future[m.Halt] = self._loop.create_future()
         self._running = running
         self._deadline_ns = self.machine.next_deadline_ns()
         if self._inbox or self._is_woken or self.halt is not None:
@@ -259,9 +235,9 @@ class Driver:
         except Exception as error:
             running.set_exception(error)
 
-    def _turn(self, inbox: Inbox, now_ns: int) -> bool:
+    def _turn(self, inbox: m.Inbox, now_ns: int) -> bool:
         """Run the machine and perform its effects. Return whether it has appended to the log."""
-        ready = turn(self.machine, inbox, now_ns, self._deadline_ns)
+        ready = m.turn(self.machine, inbox, now_ns, self._deadline_ns)
         reads: list[LogRead | DiscardedRead] = []
         for effect in ready.effects:
             if isinstance(effect, _LOG_READS):
@@ -312,34 +288,34 @@ class Driver:
 
     def _perform(self, effect: Any) -> None:
         match effect:
-            case Publish():
+            case m.Publish():
                 self._bus.queue(effect.subject, effect.body, effect.headers)
-            case Replies():
+            case m.Replies():
                 # The machine knows only the max_payload of the first connection.
                 is_small = max(map(len, effect.bodies), default=0) < MAX_PAYLOAD_BYTES_MIN - HEADERS_BYTES
                 (self._requests if is_small else self._bus).queue_all(effect.subjects, effect.bodies, effect.headers)
-            case Relay():
+            case m.Relay():
                 addresses = map(f"{effect.subject} ".encode().__add__, effect.replies)
                 self._requests.queue_all([*map(bytes.rstrip, addresses)], effect.bodies, {})
-            case SendRequest():
+            case m.SendRequest():
                 self._bus.ask(effect.correlation, effect.subject, effect.body, effect.headers)
-            case StoreGet(correlation, key):
+            case m.StoreGet(correlation, key):
                 assert self._store is not None
                 self._spawn(self._await_store(correlation, self._store.get(correlation, key)))
-            case StoreCas(correlation, key, revision, document):
+            case m.StoreCas(correlation, key, revision, document):
                 assert self._store is not None
                 call = self._store.cas(correlation, key, revision, document)
                 self._spawn(self._await_store(correlation, call))
-            case ReadFailovers():
+            case m.ReadFailovers():
                 self._spawn(self._read_failovers(effect))
-            case Subscribe():
+            case m.Subscribe():
                 self._subscribe(effect)
-            case Halt():
+            case m.Halt():
                 self.halt = effect
-            case Warn(message) | Note(message):
-                level = logging.WARNING if isinstance(effect, Warn) else logging.INFO
+            case m.Warn(message) | m.Note(message):
+                level = logging.WARNING if isinstance(effect, m.Warn) else logging.INFO
                 log.log(level, "%s", message)
-            case Span():
+            case m.Span():
                 self._trace(effect)
             case Trim():
                 self._disk.trim(effect)
@@ -347,7 +323,7 @@ class Driver:
                 assert self._state is not None
                 self._state.submit(query)
 
-    def _refuse_all(self, requests: Sequence[Received | Calls]) -> None:
+    def _refuse_all(self, requests: Sequence[m.Received | m.Calls]) -> None:
         for request in requests:
             if self._refuse is not None and (refusal := self._refuse(request)) is not None:
                 self._perform(refusal)
@@ -376,21 +352,21 @@ class Driver:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _await_store(self, correlation: int, call: Coroutine[Any, Any, Event]) -> None:
+    async def _await_store(self, correlation: int, call: Coroutine[Any, Any, m.Event]) -> None:
         """Offer the store's result. The machine waits for one, so an exception becomes a result too."""
         try:
             self.offer(await call)
         except Exception as error:
-            self.offer(Stored(correlation, failure=repr(error)))
+            self.offer(m.Stored(correlation, failure=repr(error)))
 
-    async def _read_failovers(self, query: ReadFailovers) -> None:
+    async def _read_failovers(self, query: m.ReadFailovers) -> None:
         assert self._failovers is not None
         try:
             self.offer(query.answer([body for _, body in await self._failovers()]))
         except Exception as error:  # the machine waits for a result
             self.offer(query.answer(Failed(str(error))))
 
-    def _subscribe(self, effect: Subscribe) -> None:
+    def _subscribe(self, effect: m.Subscribe) -> None:
         key, bus = (effect.channel, effect.name), self._bus_of(effect.channel)
         if effect.active:
             if key not in self._subscriptions:

@@ -110,10 +110,8 @@ def parse_headers(block: bytes) -> dict[str, str]:
     return headers
 
 
-def header_block(headers: Mapping[str, str] | None) -> bytes:
-    """Encode headers. A line break in a value becomes a space. Without headers the block is empty."""
-    if not headers:
-        return b""
+def header_block(headers: Mapping[str, str]) -> bytes:
+    """Encode headers. A line break in a value becomes a space."""
     lines = [f"{name}: {' '.join(value.splitlines())}\r\n" for name, value in headers.items()]
     return f"NATS/1.0\r\n{''.join(lines)}\r\n".encode()
 
