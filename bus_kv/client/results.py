@@ -120,7 +120,9 @@ class Entry:
         if "code" in fields:
             raise from_body(fields)
         version = (known[0], known[1]) if (known := fields.get("version")) else None
-        read = ReadState(**fields["read"]) if "read" in fields else None
+        read = None
+        if "read" in fields:
+            read = ReadState(fields["read"]["epoch"], fields["read"]["seq"], fields["read"]["age_ms"])
         return cls(fields["key"], fields.get("value"), version, fields.get("expires_at"), read)
 
     @property

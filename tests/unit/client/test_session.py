@@ -735,3 +735,8 @@ def test_writes_to_shards_of_one_group_are_one_batch_and_receipts_name_their_sha
     (request,) = client.sent()
     client.reply(request, {"batch": BatchReply(bytes([b.CREATED] * 2), 1, 5).to_wire()})
     assert [(r.shard, r.version) for r in client.outcomes] == [("s2", (1, 5)), ("s1", (1, 6))]
+
+
+def test_a_read_state_may_have_a_field_of_a_newer_release():
+    result: Any = {"key": b"k", "found": False, "read": {"epoch": 3, "seq": 42, "age_ms": 5, "future": 1}}
+    assert Entry.from_wire(result).read == (3, 42, 5)
