@@ -55,8 +55,84 @@ def extra_time_ns(operations: int, data_bytes: int) -> int:
     return max(operations - 100, 0) * MILLISECOND_NS + max(data_bytes - (64 << 10), 0) * 2000
 
 
-@dataclass(frozen=True, slots=True)
-class Knobs:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InternalKnobs:
+    """The settings that only tests and the simulator change."""
+
+    # ---- Timeouts. Tests shorten them to reach rare states quickly. ----
+
+    hello_wait_ms: int = 300
+    """How long a starting node waits for another process to claim its id."""
+    layout_wait_s: float = 5.0
+    """How long a new cluster waits for `replication_factor` nodes after the first one joins."""
+    load_window_s: float = 10.0
+    """Approximate window over which the load of a shard is averaged."""
+    probes_max: int = 3
+    """A suspected node is declared down after this many unanswered probes."""
+    max_payload_check_s: float = 10.0
+    """Interval at which a node or coordinator connects once more to read max_payload, which a reload can change."""
+    step_retry_ms: int = 500
+    """Retry interval of a seal, open or activate message."""
+    attempt_timeout_ms: int = 5000
+    """An unfinished reconfiguration restarts in a new epoch after this long. The timeout doubles each time."""
+    store_timeout_ms: int = 2000
+    """Time limit for a request to the map's store. After it, the outcome is unknown."""
+    answer_within_ms: int = 1500
+    """A gateway or primary replies within this time and `extra_time_ns`, with OUTCOME_UNKNOWN if necessary."""
+    keepalive_ms: int = 100
+    """Interval at which a primary repeats a message that its replicas have not acknowledged."""
+    keepalive_idle_ms: int = 1000
+    """Keepalive interval of an idle group, and thus the usual age of a read at ONE from it."""
+    read_lease_ms: int = READ_LEASE_MS_MAX
+    """Length of the read lease that a backup grants. Values above the default count as the default."""
+    pull_retry_ms: int = 500
+    """Retry interval of a request for another replica's log entries."""
+    snapshot_retry_ms: int = 5000
+    """Retry interval of a request for a snapshot chunk."""
+    checkpoint_interval_s: float = 300.0
+    """Longest time between DuckDB checkpoints. The log keeps all entries since the last checkpoint."""
+    client_attempt_ms: int = 2000
+    """The Python client resends a message after this long without a reply."""
+    client_pause_ms_max: int = 500
+    """Upper bound of the Python client's back-off."""
+
+    # ---- Queue limits. A request beyond a limit fails with OVERLOADED. ----
+
+    inbox_messages_max: int = 8192
+    """Requests that wait for a turn."""
+    tail_operations_max: int = 200_000
+    """Operations per group that are appended but not yet durable."""
+    calls_max: int = 8192
+    """Requests that wait at a gateway for other nodes, or at a group for its log."""
+    parked_bytes_max: int = 64 << 20
+    """Keys and values of the requests that wait at a gateway, or at a group for its disk."""
+
+    # ---- Sizes of batches and tables ----
+
+    turn_operations_max: int = 100
+    """A turn ends after this many operations. The rest of the inbox waits for the next turn."""
+    hold_operations_max: int = 1000
+    """A transaction's operations on one group are logged in pieces of at most this size. A node answers no probe while
+    it evaluates one."""
+    dedup_runs_max: int = 50_000
+    """Batches per group whose results stay in memory. Older results are looked up on disk."""
+    dedup_clients_max: int = 100_000
+    """Clients whose last request number is remembered after `dedup_window_ms`."""
+    expire_batch_operations_max: int = 1000
+    """Approximate number of expirations per batch, so that a mass expiry does not delay requests."""
+    index_leaf_keys: int = 64
+    """Keys in one leaf of the index. A look-up decodes them all."""
+    index_page_keys: int = 16_320
+    """Keys that a replica adds to its index in one turn while it reads them from disk."""
+    client_window_messages: int = 4
+    """Messages in flight per lane. Further calls gather in the next message."""
+    client_fill_operations: int = 256
+    """Operations (half as many for gets) that a lane gathers while it has messages in flight (C2)."""
+    client_batch_operations_max: int = 2000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Knobs(InternalKnobs):
     """Settings of one process, given as `--knob name=value`. Numbers must be positive; a switch is 0 or 1."""
 
     # ---- For operators: initial values of a new cluster. Later the shard map holds them (`bus-kv config`). ----
@@ -148,74 +224,3 @@ class Knobs:
     """Encoded size of one result. A node keeps up to three times this for results that are being fetched."""
     sql_memory_mb: int = 1024
     """Memory limit of a query process. A node runs up to two. A small `memory_mb` lowers this."""
-
-    # ---- For tests: timeouts. Tests and the simulator shorten them to reach rare states quickly. ----
-
-    hello_wait_ms: int = 300
-    """How long a starting node waits for another process to claim its id."""
-    layout_wait_s: float = 5.0
-    """How long a new cluster waits for `replication_factor` nodes after the first one joins."""
-    load_window_s: float = 10.0
-    """Approximate window over which the load of a shard is averaged."""
-    probes_max: int = 3
-    """A suspected node is declared down after this many unanswered probes."""
-    max_payload_check_s: float = 10.0
-    """Interval at which a node or coordinator connects once more to read max_payload, which a reload can change."""
-    step_retry_ms: int = 500
-    """Retry interval of a seal, open or activate message."""
-    attempt_timeout_ms: int = 5000
-    """An unfinished reconfiguration restarts in a new epoch after this long. The timeout doubles each time."""
-    store_timeout_ms: int = 2000
-    """Time limit for a request to the map's store. After it, the outcome is unknown."""
-    answer_within_ms: int = 1500
-    """A gateway or primary replies within this time and `extra_time_ns`, with OUTCOME_UNKNOWN if necessary."""
-    keepalive_ms: int = 100
-    """Interval at which a primary repeats a message that its replicas have not acknowledged."""
-    keepalive_idle_ms: int = 1000
-    """Keepalive interval of an idle group, and thus the usual age of a read at ONE from it."""
-    read_lease_ms: int = READ_LEASE_MS_MAX
-    """Length of the read lease that a backup grants. Values above the default count as the default."""
-    pull_retry_ms: int = 500
-    """Retry interval of a request for another replica's log entries."""
-    snapshot_retry_ms: int = 5000
-    """Retry interval of a request for a snapshot chunk."""
-    checkpoint_interval_s: float = 300.0
-    """Longest time between DuckDB checkpoints. The log keeps all entries since the last checkpoint."""
-    client_attempt_ms: int = 2000
-    """The Python client resends a message after this long without a reply."""
-    client_pause_ms_max: int = 500
-    """Upper bound of the Python client's back-off."""
-
-    # ---- For tests: queue limits. A request beyond a limit fails with OVERLOADED. ----
-
-    inbox_messages_max: int = 8192
-    """Requests that wait for a turn."""
-    tail_operations_max: int = 200_000
-    """Operations per group that are appended but not yet durable."""
-    calls_max: int = 8192
-    """Requests that wait at a gateway for other nodes, or at a group for its log."""
-    parked_bytes_max: int = 64 << 20
-    """Keys and values of the requests that wait at a gateway, or at a group for its disk."""
-
-    # ---- For tests: sizes of batches and tables ----
-
-    turn_operations_max: int = 100
-    """A turn ends after this many operations. The rest of the inbox waits for the next turn."""
-    hold_operations_max: int = 1000
-    """A transaction's operations on one group are logged in pieces of at most this size. A node answers no probe while
-    it evaluates one."""
-    dedup_runs_max: int = 50_000
-    """Batches per group whose results stay in memory. Older results are looked up on disk."""
-    dedup_clients_max: int = 100_000
-    """Clients whose last request number is remembered after `dedup_window_ms`."""
-    expire_batch_operations_max: int = 1000
-    """Approximate number of expirations per batch, so that a mass expiry does not delay requests."""
-    index_leaf_keys: int = 64
-    """Keys in one leaf of the index. A look-up decodes them all."""
-    index_page_keys: int = 16_320
-    """Keys that a replica adds to its index in one turn while it reads them from disk."""
-    client_window_messages: int = 4
-    """Messages in flight per lane. Further calls gather in the next message."""
-    client_fill_operations: int = 256
-    """Operations (half as many for gets) that a lane gathers while it has messages in flight (C2)."""
-    client_batch_operations_max: int = 2000

@@ -166,7 +166,7 @@ def settings() -> Iterator[str]:
     yield _prose(str(inspect.getdoc(admin.config_set))).partition("\n\n")[2].partition("\n\nExamples:")[0]
     defaults = knobs.Knobs()
     for title, section in re.findall(
-        r"# ---- For operators: (.*?) ----(.*?)(?=# ----)", inspect.getsource(knobs), re.S
+        r"# ---- For operators: (.*?) ----(.*?)(?=# ----|\Z)", inspect.getsource(knobs), re.S
     ):
         rows = []
         for name, text in re.findall(r'^    (\w+): .*\n(?: +"""((?s:.*?))""")?', section, re.MULTILINE):
