@@ -152,6 +152,8 @@ def _keeping_floor(group: Group, members: Members, primary: str, map: ShardMap, 
     A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
     disk depends on that disk. So it shrinks below the floor only after a wait, and only if other nodes can refill it.
     """
+    if group.served and not group.served.is_seal_quorum(members) and _unheard(map, view):
+        return None  # with so few members `Attempt.is_sealed` accepts the old primary alone: see `_can_be_sealed`
     learners = tuple(m for m in group.learners if not view.is_missing(m))
     needed = _members_to_keep(group, map)
     if len(members) >= needed:
@@ -238,13 +240,14 @@ class Attempt:
 
         That takes promises that intersect every majority: the old primary then finds no majority that still
         acknowledges its entries, even if it is alive and knows nothing of the failover. The old primary's promise alone
-        counts only if the attempt started with too few members for that; see `_can_be_sealed`.
+        counts only if the attempt has too few members for that. It then began after all live nodes had reported their
+        maps; see `_can_be_sealed` and `_keeping_floor`.
         """
         last = self.group.last_active
         if last is None or last.is_seal_quorum(self.sealed):
             return True
         if last.is_seal_quorum(self.group.members):
-            return False  # enough members are up, so wait for their promises
+            return False  # enough old members are in the attempt, so wait for their promises
         return last.primary in {member.node for member in self.sealed}
 
     @property
