@@ -17,7 +17,7 @@ from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, ShardMap
 from coordinator.admin.fields import range_of
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import _VERBS, WAIT_NS, Admin
-from coordinator.view import ClusterView
+from coordinator.view import ClusterView, OperatorRequests
 from tests.support.maps import a_group, a_map, a_node, a_shard
 
 MEMBERS = (Member("n1", "i1"), Member("n2", "i2"))
@@ -204,6 +204,30 @@ def test_check_reports_whether_nodes_have_a_newer_map() -> None:
         {"map_version": 7, "is_behind": False, "recovered": {}, "store_failure": None},
         {"map_version": 7, "is_behind": True, "recovered": {}, "store_failure": None},
     ]
+
+
+@pytest.mark.parametrize(("version", "now_ns", "code"), [(9, 2, "OK"), (7, WAIT_NS, "OUTCOME_UNKNOWN")])
+def test_a_restore_is_withdrawn_when_it_ends_or_times_out(version: int, now_ns: int, code: str) -> None:
+    """Otherwise it would later restore a map without an operator."""
+    harness = Harness()
+    harness.view.beats["n1"] = Heartbeat("n1", "i1", (1, "r"), map_version=9)
+    harness.ask("restore")
+    harness.admin.check(shard_map(), 1)
+    assert (harness.codes, harness.view.requests.restore) == ([], True)
+    harness.admin.check(shard_map(version), now_ns)
+    assert (harness.codes, harness.view.requests) == ([code], OperatorRequests())
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields"), [("move", {"shard": "s1", "from": "n1", "to": "n3"}), ("drain", {"node": "n1"})]
+)
+def test_a_move_or_drain_is_withdrawn_when_it_times_out(verb: str, fields: dict[str, Any]) -> None:
+    harness = Harness()
+    map = replace(shard_map(), nodes={id: a_node(id) for id in ("n1", "n2", "n3", "n4")})
+    harness.ask(verb, map=map, **fields)
+    assert harness.view.requests != OperatorRequests()
+    harness.admin.check(map, WAIT_NS)
+    assert (harness.codes, harness.view.requests) == (["OUTCOME_UNKNOWN"], OperatorRequests())
 
 
 def test_a_dead_node_with_the_only_replica_of_a_group_leaves_after_the_group() -> None:
