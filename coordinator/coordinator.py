@@ -70,9 +70,9 @@ class CoordinatorMachine:
         self._failovers = Failovers(context)
         self._range_orders = RangeOrders(context)
         self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
-        self._balancer = AutoBalancer(view, context.query, knobs, config.max_payload_bytes)
+        self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
         self._coordinators = Coordinators(context)
-        self._admin = Admin(view, context.query, self.operations, knobs, config.max_payload_bytes)
+        self._admin = Admin(view, context.query, self.operations, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
         self._is_dirty = True
         """Whether an event of this turn may call for a new map."""
@@ -116,8 +116,7 @@ class CoordinatorMachine:
         """Adopt the limit of this coordinator's connection. The map must also fit into a reply of every node."""
         self._coordinators.max_payload_bytes = limit_bytes
         limits = [max(b.max_payload, MAX_PAYLOAD_BYTES_MIN) for b in self._view.beats.values() if b.max_payload]
-        smallest = min([limit_bytes, *limits])
-        self._admin.max_payload_bytes = self._balancer.max_payload_bytes = smallest
+        self._admin.max_payload_bytes = self._balancer.max_payload_bytes = min([limit_bytes, *limits])
 
     # ---- the Machine protocol ----
 

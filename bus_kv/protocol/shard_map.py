@@ -407,9 +407,6 @@ class ShardMap:
 
     # ---- groups ----
 
-    def group_of(self, shard: str) -> Group:
-        return self.groups[self.shards[shard].group]
-
     def shards_of(self, group: str) -> list[Shard]:
         """Return the group's shards, sorted by keyspace and range."""
         return self._index.by_group.get(group, [])
@@ -467,14 +464,16 @@ class ShardMap:
         """Return the next version of the map, with these fields replaced."""
         return replace(self, map_version=self.map_version + 1, **changes)
 
-    def public(self) -> PublicMap:
-        """Return the map as clients see it."""
+    def public(self, shards: Iterable[Shard] | None = None) -> PublicMap:
+        """Return the map as clients see it, with all shards or only with these."""
+        if shards is None:
+            shards = (shard for _, own in self._index.ordered.values() for shard in own)
         return PublicMap(
             map_version=self.map_version,
             format=self.format,
             keyspaces={name: k.public() for name, k in sorted(self.keyspaces.items())},
             groups=[public_group(self.groups[id]) for id in sorted(self.groups)],
-            shards=self.public_shards(shard for _, own in self._index.ordered.values() for shard in own),
+            shards=self.public_shards(shards),
             nodes=[public_node(self.nodes[id]) for id in sorted(self.nodes)],
             settings=asdict(self.settings) if self.settings else {},
             staged={n: PublicStaging(s.target, s.since_ms, bool(s.reveal)) for n, s in sorted(self.staged.items())},

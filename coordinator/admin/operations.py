@@ -36,17 +36,7 @@ from bus_kv.protocol.messages.events import (
     TimelineStep,
     failover_event,
 )
-from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.shard_map import (
-    Group,
-    GroupState,
-    NodeState,
-    ShardMap,
-    ShardState,
-    changed_records,
-    public_group,
-    public_node,
-)
+from bus_kv.protocol.shard_map import Group, GroupState, NodeState, ShardMap, ShardState, changed_records
 from bus_kv.subjects import is_id
 from coordinator.context import CoordinatorContext
 from coordinator.groups.detector import Outage, Suspicion
@@ -220,11 +210,9 @@ def _shown_by(map: ShardMap, view: ClusterView) -> dict[str, ClusterOperation]:
             for member in (*group.members, *group.learners):
                 if report := view.report(group.id, member):
                     progress[group.id, member.node] = fraction_copied(report.last[1], report.copied, primary.commit_seq)
-    groups = [public_group(group) for _, group in sorted(map.groups.items())]
-    nodes = [public_node(node) for _, node in sorted(map.nodes.items())]
     firsts = [shards[0] for shards in (*map.moving.values(), *map.routes.values())]
-    public = PublicMap(map.map_version, map.format, {}, groups, map.public_shards(firsts), nodes)
-    return {operation.id: operation for operation in operations_in(public, progress) if operation.kind != "takeover"}
+    shown = operations_in(map.public(firsts), progress)
+    return {operation.id: operation for operation in shown if operation.kind != "takeover"}
 
 
 def _outcome(operation: OperationRecord, map: ShardMap, view: ClusterView) -> OperationState:

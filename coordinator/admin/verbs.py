@@ -27,7 +27,7 @@ from bus_kv.errors import (
     ShardUnknown,
     UnknownVerb,
 )
-from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import admin
 from bus_kv.protocol.admin_replies import SplitShards, StoreCheck
 from bus_kv.protocol.batch import check_keys
@@ -46,43 +46,23 @@ from bus_kv.protocol.shard_map import (
     Shard,
     ShardMap,
     ShardState,
-    Staging,
     majority,
     public_group,
     settings_of,
     to_document,
 )
 from coordinator import lease
+from coordinator.admin import fields
 from coordinator.admin.cut import Cuts
-from coordinator.admin.fields import (
-    bounds_between,
-    keyspace_settings,
-    named_group,
-    named_keyspace,
-    named_member,
-    named_node,
-    named_shard,
-    range_of,
-)
 from coordinator.admin.operations import Operations
 from coordinator.admin.recovery import Recovery
 from coordinator.admin.upgrade import has_heard_all, upgrade_status, with_newest_format
 from coordinator.balance.balancer import rebalance_plan
 from coordinator.balance.shards import expedite_spare_groups, pinned_shards
 from coordinator.groups.roles import is_stopped
+from coordinator.shards import layout
 from coordinator.shards.hand_over import Merge, destination, with_target, without_targets
-from coordinator.shards.layout import (
-    Deletion,
-    NewKeyspace,
-    NewShard,
-    is_inside,
-    same_shard,
-    why_needed,
-    with_keyspace,
-    with_shard,
-    with_split,
-    without_node,
-)
+from coordinator.shards.layout import Deletion
 from coordinator.shards.staging import revealed_as, staging_of, with_reveal, with_staged
 from coordinator.view import Change, ClusterView
 
@@ -110,13 +90,10 @@ class _Pending:
 
 
 class Admin:
-    def __init__(
-        self, view: ClusterView, ask: Ask, operations: Operations, knobs: Knobs, max_payload_bytes: int
-    ) -> None:
-        self._view = view
+    def __init__(self, view: ClusterView, ask: Ask, operations: Operations, max_payload_bytes: int) -> None:
+        self._view, self._ask, self._operations = view, ask, operations
         self.max_payload_bytes = max_payload_bytes
-        self._operations, self._knobs = operations, knobs
-        self._ask, self._cuts = ask, Cuts(view, ask)
+        self._cuts = Cuts(view, ask)
         self._pending: list[_Pending] = []
         self._cleanups: list[Callable[[], object]] = []
         """The cleanups of the request that is being started."""
@@ -141,7 +118,7 @@ class Admin:
         if map is None or not (map.keyspaces or verb in STORE_VERBS):
             raise ShardUnavailable("there is no shard map yet; retry in a moment")
         check = begin(self, request, map)
-        self._view.work.delays.block("move", pinned_shards(request, map), self._knobs.tidy_after_s)
+        self._view.work.delays.block("move", pinned_shards(request, map), self._view.knobs.tidy_after_s)
         return check
 
     def check(self, map: ShardMap | None, now_ns: int) -> None:
@@ -196,7 +173,7 @@ class Admin:
     # ---- one method per verb ----
 
     def _failover(self, request: admin.AboutGroup, map: ShardMap) -> Check:
-        group = named_group(request.shard, map)
+        group = fields.named_group(request.shard, map)
         if len(group.members) < 2:
             remedy = "start or add a node"
             if group.factor < 2 and (shards := map.shards_of(group.id)):
@@ -211,16 +188,16 @@ class Admin:
         )
 
     def _transfer(self, request: admin.TransferRequest, map: ShardMap) -> Check:
-        group = named_group(request.shard, map)
-        to = named_member("to", request.to, group)
+        group = fields.named_group(request.shard, map)
+        to = fields.named_member("to", request.to, group)
         self._want(self._view.requests.transfers, group.id, to)
         return partial(_served, request.shard, group.id, lambda new: new.primary == to)
 
     def _move_shard(self, id: str, target: str, map: ShardMap) -> Check:
-        named_shard(id, map)
+        fields.named_shard(id, map)
 
         def check(map: ShardMap) -> Result | None:
-            shard = named_shard(id, map)
+            shard = fields.named_shard(id, map)
             done = {"id": id, "group": shard.group, "to": target}
             return done if destination(shard) == target else None
 
@@ -231,26 +208,25 @@ class Admin:
             if (request.source, request.to) != (None, None):
                 raise MalformedRequest("move takes a group for a shard, or from and to for a replica")
             return self._move_shard(request.shard, request.group, map)
-        group = named_group(request.shard, map)
-        move = named_member("from", request.source, group), request.to
-        target = map.nodes.get(str(move[1]))
+        group = fields.named_group(request.shard, map)
+        source, target = fields.named_member("from", request.source, group), map.nodes.get(request.to or "")
         if target is None or target.state is not NodeState.UP or group.member(target.id):
             raise NodeUnknown(
-                f"to: {move[1]!r} must be a node that is up and not a member of group {group.id}; see "
+                f"to: {request.to!r} must be a node that is up and not a member of group {group.id}; see "
                 "`bus-kv nodes list`"
             )
-        self._want(self._view.requests.moves, group.id, (move[0], target.id))
+        self._want(self._view.requests.moves, group.id, (source, target.id))
 
         def check(map: ShardMap) -> Result | None:
             now = map.groups.get(group.id)
-            if now is None or (now.move != move and now.member(target.id) is None):
+            if now is None or (now.move != (source, target.id) and now.member(target.id) is None):
                 return None
             return {**unshaped(public_group(now)), "id": request.shard, "group": group.id}
 
         return check
 
     def _split(self, request: admin.SplitRequest, map: ShardMap) -> Check:
-        shard, at = named_shard(request.shard, map), request.at
+        shard, at = fields.named_shard(request.shard, map), request.at
         is_hash = map.keyspaces[shard.keyspace].policy == "hash"
         if at is UNSET:
             advice = "retry later" if is_hash else "name the first key of the new shard (at)"
@@ -261,11 +237,11 @@ class Admin:
         check, owner = partial(_split_at, shard, at), map.shard_at(shard.keyspace, at)
         if owner is not None and owner.start == at:
             return check  # the bound already exists
-        if not is_inside(shard, at):
+        if not layout.is_inside(shard, at):
             raise MalformedRequest(
                 f"at must lie between the start and the end of shard {shard.id}; see `bus-kv shards list`"
             )
-        return self._change("split", shard.id, _plain(with_split, shard.id, at), check)
+        return self._change("split", shard.id, _plain(layout.with_split, shard.id, at), check)
 
     def _halve(self, shard: Shard, by_load: bool, advice: str, map: ShardMap) -> Check:
         """Split a shard at the middle key that its primary reports."""
@@ -285,26 +261,26 @@ class Admin:
         return self._change(
             "split",
             shard.id,
-            _plain(lambda old: with_split(shard.id, middle(), old) if replies else old),
+            _plain(lambda old: layout.with_split(shard.id, middle(), old) if replies else old),
             lambda new: _split_at(shard, middle(), new) if replies else None,
         )
 
     def _merge(self, request: admin.MergeRequest, map: ShardMap) -> Check:
-        left, right = named_shard(request.left, map).id, request.right
+        left, right = fields.named_shard(request.left, map).id, request.right
         if right not in map.shards and map.merged.get(right) == left:
             return partial(_merged, left, right)  # already merged
-        named_shard(right, map)
+        fields.named_shard(right, map)
         return self._change("merge", right, Merge(left, right).change, partial(_merged, left, right))
 
     def _cancel(self, request: admin.CancelRequest, map: ShardMap) -> Check:
-        group, id = named_group(request.shard, map).id, request.shard
+        group, id = fields.named_group(request.shard, map).id, request.shard
         done = {"id": id, "shard": id, "group": group}
         return self._change(
             "cancel", group, _plain(without_targets, id), lambda new: done if without_targets(id, new) is new else None
         )
 
     def _drain(self, request: admin.AboutNode, map: ShardMap) -> Check:
-        node = named_node(request.node, map).id
+        node = fields.named_node(request.node, map).id
         others = [n for n in map.nodes.values() if n.state is NodeState.UP and n.id != node]
         needed, widest = max([(k.replication_factor, name) for name, k in map.keyspaces.items()])
         if len(others) < needed:
@@ -315,13 +291,13 @@ class Admin:
         return self._want_drained(node, True)
 
     def _undrain(self, request: admin.AboutNode, map: ShardMap) -> Check:
-        return self._want_drained(named_node(request.node, map).id, False)
+        return self._want_drained(fields.named_node(request.node, map).id, False)
 
     def _want_drained(self, node: str, is_wanted: bool) -> Check:
         self._want(self._view.requests.drains, node, is_wanted)
 
         def check(map: ShardMap) -> Result | None:
-            state = named_node(node, map).state  # raises if the node was removed
+            state = fields.named_node(node, map).state  # raises if the node was removed
             is_draining = state in (NodeState.DRAINING, NodeState.DRAINED)
             return {"node": node, "state": str(state)} if is_draining is is_wanted else None
 
@@ -336,22 +312,24 @@ class Admin:
         return lambda _: plan
 
     def _remove_node(self, request: admin.AboutNode, map: ShardMap) -> Check:
-        node = named_node(request.node, map).id
-        reason = why_needed(node, map)
-        if reason:
+        node = fields.named_node(request.node, map).id
+        if reason := layout.why_needed(node, map):
             raise PreconditionFailed(reason)
         return self._change(
-            "remove_node", node, _plain(without_node, node), lambda new: None if node in new.nodes else {"node": node}
+            "remove_node",
+            node,
+            _plain(layout.without_node, node),
+            lambda new: None if node in new.nodes else {"node": node},
         )
 
     def _create_shard(self, request: admin.CreateShardRequest, map: ShardMap) -> Check:
         id = request.shard
         if id[0] == "g" and id[1:].isdecimal():  # commands take the id of a shard or of a group
             raise MalformedRequest(f"{id} is the name of a group: choose another id for the shard")
-        new = NewShard(id, request.keyspace, *range_of(request, map), request.group)
+        new = layout.NewShard(id, request.keyspace, *fields.range_of(request, map), request.group)
         if new.end is not None and new.end <= new.start:
             raise MalformedRequest("the shard would have no keys: end must be greater than start")
-        with_shard(new, map, self._view, str)  # raises if another shard has this id
+        layout.with_shard(new, map, self._view, str)  # raises if another shard has this id
 
         def check(map: ShardMap) -> Result | None:
             shard = map.shards[id]
@@ -361,12 +339,12 @@ class Admin:
             return id in map.shards and map.shards[id].state is not ShardState.DELETED
 
         created = _created(f"shard {id}", exists, check)
-        return self._change("create_shard", id, partial(with_shard, new), created)
+        return self._change("create_shard", id, partial(layout.with_shard, new), created)
 
     def _delete_shard(self, request: admin.DeleteShardRequest, map: ShardMap) -> Check:
-        group, id, is_forced = named_group(request.shard, map), request.shard, request.force
+        group, id, is_forced = fields.named_group(request.shard, map), request.shard, request.force
         if id in map.shards:
-            find = partial(same_shard, map.shards[id])
+            find = partial(layout.same_shard, map.shards[id])
             deletion = Deletion(f"shard {id}", find, is_forced, map, self._view, self._ask)
         elif not is_stopped(group, self._view):
             raise PreconditionFailed(f"{id} is a group that has not stopped: delete its shards or keyspaces")
@@ -382,7 +360,7 @@ class Admin:
 
     def _delete_keyspace(self, request: admin.DeleteKeyspaceRequest, map: ShardMap) -> Check:
         name = request.keyspace
-        named_keyspace(name, map)
+        fields.named_keyspace(name, map)
         if name == "default":
             raise PreconditionFailed("keyspace default cannot be deleted; delete its shards instead")
         deletion = Deletion(
@@ -393,10 +371,7 @@ class Admin:
 
     def _delete(self, verb: str, about: str, deletion: Deletion, done: Callable[[int | None], Struct]) -> Check:
         return self._change(
-            verb,
-            about,
-            lambda old, _view, nonce: deletion.change(old, nonce),
-            lambda new: done(deletion.keys) if deletion.is_done(new) else None,
+            verb, about, deletion.change, lambda new: done(deletion.keys) if deletion.is_done(new) else None
         )
 
     def _config(self, request: admin.ConfigRequest, map: ShardMap) -> Check:
@@ -404,14 +379,14 @@ class Admin:
         given = {setting: value for setting in CLUSTER_SETTINGS if (value := getattr(request, setting)) is not UNSET}
 
         def change(old: ShardMap) -> ShardMap:
-            cluster = replace(settings_of(old, self._knobs), **given)
-            wanted = keyspace_settings(request, named_keyspace(name, old), len(old.nodes))
-            if (cluster, wanted) == (settings_of(old, self._knobs), old.keyspaces[name]):
+            cluster = replace(settings_of(old, self._view.knobs), **given)
+            wanted = fields.keyspace_settings(request, fields.named_keyspace(name, old), len(old.nodes))
+            if (cluster, wanted) == (settings_of(old, self._view.knobs), old.keyspaces[name]):
                 return old
             return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
 
         def check(new: ShardMap) -> Result | None:
-            is_done, cluster = change(new) is new, asdict(settings_of(new, self._knobs))
+            is_done, cluster = change(new) is new, asdict(settings_of(new, self._view.knobs))
             if is_done and "groups" in given:
                 expedite_spare_groups(new, self._view)
             return {"keyspace": name, **unshaped(new.keyspaces[name].public()), **cluster} if is_done else None
@@ -420,25 +395,20 @@ class Admin:
         return self._change("config", name, _plain(change), check)
 
     def _create_keyspace(self, request: admin.CreateKeyspaceRequest, map: ShardMap) -> Check:
-        return self._add_keyspace(request.keyspace, None, request, map)
-
-    def _stage_keyspace(self, request: admin.StageKeyspaceRequest, map: ShardMap) -> Check:
-        return self._add_keyspace(request.name, staging_of(request, map, self._view.now_ms), request, map)
-
-    def _add_keyspace(
-        self, name: str, staging: Staging | None, request: admin.CreateKeyspaceRequest, map: ShardMap
-    ) -> Check:
+        name, staging = request.keyspace, None
+        if isinstance(request, admin.StageKeyspaceRequest):
+            name, staging = request.name, staging_of(request, map, self._view.now_ms)
         if request.keyspace.startswith(STAGED_PREFIX):
             raise MalformedRequest(
                 f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name"
             )
-        bounds = bounds_between(request)
+        bounds = fields.bounds_between(request)
         default, nodes = map.keyspaces["default"], len(map.nodes)
         factor = default.replication_factor
         # A lowered floor is inherited only where the keyspace could not serve without it.
         copies = default.min_copies if nodes < majority(factor) else None
         inherited = Keyspace(request.policy, factor, staging=staging, min_copies=copies)
-        new = NewKeyspace(keyspace_settings(request, inherited, nodes), bounds, request.group)
+        new = layout.NewKeyspace(fields.keyspace_settings(request, inherited, nodes), bounds, request.group)
 
         def check(map: ShardMap) -> Result | None:
             keyspace, shards = map.keyspaces[name], map.ordered(name)
@@ -455,7 +425,7 @@ class Admin:
             return name in map.keyspaces and not map.keyspaces[name].is_deleted
 
         created = _created(f"keyspace {name}", exists, check)
-        change = partial(with_staged if staging else with_keyspace, name, new)
+        change = partial(with_staged if staging else layout.with_keyspace, name, new)
         return self._change("create_keyspace", name, change, created)
 
     def _reveal_keyspaces(self, request: admin.RevealRequest, _map: ShardMap) -> Check:
@@ -482,7 +452,7 @@ class Admin:
             )
 
     def _list_failovers(self, request: admin.FailoversRequest, map: ShardMap) -> Check:
-        group = None if request.shard is UNSET else named_group(request.shard, map).id
+        group = None if request.shard is UNSET else fields.named_group(request.shard, map).id
         return lambda _: {"failovers": [self._operations.fields_of(t) for t in self._operations.timelines(group)]}
 
     def _list_operations(self, request: admin.OperationsRequest, _map: ShardMap) -> Check:
@@ -566,7 +536,7 @@ _VERBS = {
     "transfer": _verb(admin.TransferRequest, Admin._transfer),
     "config": _verb(admin.ConfigRequest, Admin._config),
     "create_keyspace": _verb(admin.CreateKeyspaceRequest, Admin._create_keyspace),
-    "stage_keyspace": _verb(admin.StageKeyspaceRequest, Admin._stage_keyspace),
+    "stage_keyspace": _verb(admin.StageKeyspaceRequest, Admin._create_keyspace),
     "reveal_keyspaces": _verb(admin.RevealRequest, Admin._reveal_keyspaces),
     "move": _verb(admin.MoveRequest, Admin._move),
     "drain": _verb(admin.AboutNode, Admin._drain),
@@ -628,7 +598,7 @@ def _created(what: str, exists: Callable[[ShardMap], bool], check: Check) -> Che
     return watch
 
 
-def _is_like(map: ShardMap, name: str, new: NewKeyspace) -> bool:
+def _is_like(map: ShardMap, name: str, new: layout.NewKeyspace) -> bool:
     """Return whether a keyspace matches the request. It may have extra bounds from deleted ranges (H8)."""
     starts, asked = {shard.start for shard in map.ordered(name)}, {b"", *new.bounds}
     former = {was.start for was in map.was if was.keyspace == name}

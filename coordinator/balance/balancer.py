@@ -13,69 +13,34 @@ from itertools import pairwise
 
 from bus_kv.core.loads import Loads, MeasuredLoad
 from bus_kv.errors import ShardUnavailable
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import Settings
-from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState, settings_of
-from coordinator.balance.nodes import (
-    AwaitSizes,
-    Lead,
-    MoveReplica,
-    MoveShards,
-    Split,
-    Step,
-    drain,
-    even_node_bytes,
-    even_node_load,
-    even_primaries,
-    even_replicas,
-    is_healthy,
-    spread_over_zones,
-)
-from coordinator.balance.shards import (
-    busy_primary,
-    even_group_bytes,
-    even_group_load,
-    may_split,
-    missing_group,
-    other_factor,
-    spare_group,
-    spare_groups,
-    strained_groups,
-    with_factors,
-)
-from coordinator.groups.roles import (
-    Roles,
-    next_epoch,
-    nodes_of,
-    preference,
-    reconfigured,
-    replica_counts,
-    with_group,
-    with_record,
-    zones_of,
-)
+from bus_kv.protocol.shard_map import Group, GroupState, Member, Shard, ShardMap, ShardState, settings_of
+from coordinator.balance import nodes as node_planners
+from coordinator.balance import shards as shard_planners
+from coordinator.balance.nodes import AwaitSizes, Lead, MoveReplica, MoveShards, Split, Step, is_healthy
+from coordinator.groups.roles import Roles, filled_up, next_epoch, nodes_of, reconfigured, with_group, with_record
 from coordinator.shards.layout import is_inside, next_name, with_merge, with_split
 from coordinator.shards.ranges import with_shards
 from coordinator.view import ClusterView, Delays
 
-DUTIES = (drain, other_factor)
+DUTIES = (node_planners.drain, shard_planners.other_factor)
 """Planners for operator requests. They run even if the cluster is not at rest or `auto_balance` is off."""
 PLANNERS = (
     # Adjust the number of groups before moving replicas, so that data is copied only once.
-    missing_group,
-    spare_group,
-    spread_over_zones,
-    even_replicas,
-    even_group_bytes,
-    even_node_bytes,
-    even_primaries,
-    even_node_load,
-    busy_primary,
-    even_group_load,
+    shard_planners.missing_group,
+    shard_planners.spare_group,
+    node_planners.spread_over_zones,
+    node_planners.even_replicas,
+    shard_planners.even_group_bytes,
+    node_planners.even_node_bytes,
+    node_planners.even_primaries,
+    node_planners.even_node_load,
+    shard_planners.busy_primary,
+    shard_planners.even_group_load,
 )
 SPLITS_MAX = 4
 """Limit of concurrent splits. Finding the middle reads the keys of the shard."""
@@ -142,9 +107,8 @@ def with_step(step: Step, map: ShardMap, view: ClusterView, nonce: Callable[[], 
 
 
 class AutoBalancer:
-    def __init__(self, view: ClusterView, ask: Ask, knobs: Knobs, max_payload_bytes: int) -> None:
-        self._ask = ask
-        self._view, self._knobs = view, knobs
+    def __init__(self, view: ClusterView, ask: Ask, max_payload_bytes: int) -> None:
+        self._view, self._ask, self._knobs = view, ask, view.knobs
         self.max_payload_bytes = max_payload_bytes
         """Automatic splits stop when the map has half of this. The remaining room is reserved for operators."""
         self._asked: set[str] = set()
@@ -165,9 +129,9 @@ class AutoBalancer:
         settings = settings_of(map, self._knobs)
         self._end_splits(map)
         # Load that was measured before a move does not predict the load after it.
-        busy = strained_groups(map, view) if is_at_rest(map, view) else []
+        busy = shard_planners.strained_groups(map, view) if is_at_rest(map, view) else []
         view.work.delays.observe("busy group", busy, self._knobs.split_load_s)
-        view.work.delays.observe("spare group", spare_groups(map, view), self._knobs.tidy_after_s)
+        view.work.delays.observe("spare group", shard_planners.spare_groups(map, view), self._knobs.tidy_after_s)
         view.work.has_room = _bytes_of(map) < self.max_payload_bytes // 2
         steps = next_steps(map, view)
         is_balanced = not steps and is_at_rest(map, view)
@@ -194,7 +158,7 @@ class AutoBalancer:
         view.work.delays.observe("hot shard", hot, self._knobs.split_load_s)
         splits = [Split(id) for id, load in loads.items() if 0 < bytes_max < load.bytes]
         splits += [Split(id, by_load=True) for id in view.work.delays.sustained("hot shard")]
-        return [s for s in splits if may_split(map.shards[s.shard], s.by_load, view)]
+        return [s for s in splits if shard_planners.may_split(map.shards[s.shard], s.by_load, view)]
 
     def _small(self, loads: dict[str, MeasuredLoad], map: ShardMap, settings: Settings) -> list[tuple[Shard, Shard]]:
         """Return the automatically split neighbours in one group that were small and idle for `tidy_after_s`."""
@@ -339,7 +303,7 @@ class Forecast:
                 self._finish(replace(self.map.groups[id], move=(source, target)))
             case Lead(id, node):
                 self.steps.append(RebalanceStep("primary", self.map.groups[id].primary, node, group=id))
-                self._put(replace(self.map.groups[id], primary=node))
+                self.map = with_record(replace(self.map.groups[id], primary=node), self.map)
             case MoveShards():
                 self._move_shards(step)
                 self._normalize()
@@ -348,26 +312,20 @@ class Forecast:
             case AwaitSizes(id):
                 self.steps.append(RebalanceStep("count", group=id))
 
-    def _put(self, group: Group) -> None:
-        self.map = replace(self.map, groups={**self.map.groups, group.id: group})
-
     def _put_shards(self, shards: list[Shard]) -> None:
         self.map = replace(self.map, shards=self.map.shards | {s.id: s for s in shards})
         self.work += len(self.map.shards)
 
-    def _bytes(self, group: str) -> int:
-        return (self._loads.of(group) or MeasuredLoad()).bytes
-
     def _finish(self, group: Group) -> None:
         members, primary = (*group.members, *group.learners), group.primary
         if group.move is not None and group.move[1] in self.map.nodes:
-            (source, target), size = group.move, self._bytes(group.id)
+            (source, target), size = group.move, shard_planners.bytes_in(group, self.view)
             self.steps.append(RebalanceStep("replica", source, target, size, size, group=group.id))
             new = Member(target, self.map.nodes[target].incarnation)
             members = (*(m for m in members if m.node not in group.move), new)
             primary = target if primary == source else primary
         done = replace(group, members=members, primary=primary, learners=(), move=None)
-        self._put(replace(done, state=GroupState.ACTIVE, reconcile="", carries=None))
+        self.map = with_record(replace(done, state=GroupState.ACTIVE, reconcile="", carries=None), self.map)
 
     def _move_shards(self, step: MoveShards) -> None:
         ids, giver, loads = step.shards, self.map.groups[step.giver], self._loads
@@ -402,28 +360,16 @@ class Forecast:
         """Remove unused groups, and resize the others to their replication factor."""
         map, former = self.map, {was.group for was in self.map.was}
         groups = {id: g for id, g in map.groups.items() if map.shards_of(id) or id in former}
-        self.map = with_factors(replace(map, groups=groups))
+        self.map = shard_planners.with_factors(replace(map, groups=groups))
         for id, group in sorted(self.map.groups.items()):
-            members = self._members(group)
+            kept = sorted(group.members, key=lambda m: m.node != group.primary)[: group.factor]
+            members = filled_up(kept, group.factor, self.map)
             if more := len(members) - len(group.members):
-                size = self._bytes(id) * (more > 0)
+                size = shard_planners.bytes_in(group, self.view) * (more > 0)
                 self.steps.append(
                     RebalanceStep("factor", len(group.members), len(members), size, size * more, group=id)
                 )
-                self._put(replace(group, members=members))
-
-    def _members(self, group: Group) -> tuple[Member, ...]:
-        members = sorted(group.members, key=lambda m: m.node != group.primary)[: group.factor]
-        nodes = self.map.nodes
-        while len(members) < group.factor:
-            used = {member.node for member in members}
-            spare = [n for id, n in nodes.items() if n.state is NodeState.UP and id not in used]
-            if not spare:
-                break
-            zones, load = zones_of(used, nodes), replica_counts(self.map.groups.values())
-            best = min(spare, key=lambda node: preference(node, zones, load))
-            members.append(Member(best.id, best.incarnation))
-        return tuple(members)
+                self.map = with_record(replace(group, members=members), self.map)
 
 
 def _in_group(shard: Shard, group: str) -> Shard:

@@ -12,16 +12,7 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from bus_kv.protocol.shard_map import Group, GroupState, Node, NodeState, ShardMap
-from coordinator.groups.roles import (
-    MOVES_MAX,
-    can_take,
-    fittest,
-    is_needed,
-    preference,
-    replica_counts,
-    sharing_a_zone,
-    zones_of,
-)
+from coordinator.groups import roles
 from coordinator.view import ClusterView
 
 Swap: TypeAlias = tuple[str, str, str]
@@ -91,9 +82,9 @@ def ended_moves(map: ShardMap, view: ClusterView) -> dict[str, Group]:
 def drain(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move one replica off a draining node."""
     moving = sum(group.move is not None for group in map.groups.values())
-    if moving >= MOVES_MAX or not any(_is_leaving(id, map) for id in map.nodes):
+    if moving >= roles.MOVES_MAX or not any(_is_leaving(id, map) for id in map.nodes):
         return []
-    load = replica_counts(map.groups.values())
+    load = roles.replica_counts(map.groups.values())
     for id, group in sorted(map.groups.items()):
         for member in () if group.move or id in map.moving else (*group.members, *group.learners):
             if _is_leaving(member.node, map) and (to := _target(group, member.node, map, view, load)):
@@ -106,7 +97,7 @@ def even_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
     led = Counter(group.primary for group in map.groups.values())
     if max(led.values(), default=0) < 2:
         return []
-    load = replica_counts(map.groups.values())
+    load = roles.replica_counts(map.groups.values())
     for group in sorted(map.groups.values(), key=lambda group: (-group.created, group.id)):
         rest = (led[group.primary] - 1) / map.nodes[group.primary].weight
         levels = [((led[n] + 1) / map.nodes[n].weight, load[n], n) for n in _able(group, map, view)]
@@ -118,7 +109,7 @@ def even_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
 
 def _able(group: Group, map: ShardMap, view: ClusterView) -> list[str]:
     """Return the members that may become primary."""
-    return [m.node for m in fittest(group.members, view) if not _is_leaving(m.node, map)]
+    return [m.node for m in roles.fittest(group.members, view) if not _is_leaving(m.node, map)]
 
 
 def even_node_load(map: ShardMap, view: ClusterView) -> list[Step]:
@@ -143,8 +134,8 @@ def _is_over(group: Group, map: ShardMap, view: ClusterView) -> bool:
     assert group.move is not None
     source, target = group.move
     has_left = all(m.node != source for m in (*group.members, *group.learners))
-    is_done = has_left or (is_needed(source, group, map) and not group.learners)
-    return not can_take(target, map, view) or (is_done and group.member(target) is not None)
+    is_done = has_left or (roles.is_needed(source, group, map) and not group.learners)
+    return not roles.can_take(target, map, view) or (is_done and group.member(target) is not None)
 
 
 def _is_leaving(node: str, map: ShardMap) -> bool:
@@ -156,14 +147,14 @@ def spread_over_zones(map: ShardMap, view: ClusterView) -> list[Step]:
 
     The other balancing planners never make more replicas share a zone, so they do not undo this.
     """
-    unfit, load = _unfit(view), replica_counts(map.groups.values())
+    unfit, load = _unfit(view), roles.replica_counts(map.groups.values())
     able = [node for id, node in map.nodes.items() if node.state is NodeState.UP and node.zone and id not in unfit]
-    able.sort(key=lambda node: preference(node, set(), load))
+    able.sort(key=lambda node: roles.preference(node, set(), load))
     for id, group in sorted(map.groups.items()):
-        sharing = sharing_a_zone(group.members, map.nodes)
+        sharing = roles.sharing_a_zone(group.members, map.nodes)
         if not sharing:
             continue
-        zones = zones_of({member.node for member in group.members}, map.nodes)
+        zones = roles.zones_of(roles.nodes_of(group), map.nodes)
         target = next((node.id for node in able if node.zone not in zones), None)
         if target is not None:
             source = max(sharing, key=lambda node: (node != group.primary, load[node], node))
@@ -173,7 +164,7 @@ def spread_over_zones(map: ShardMap, view: ClusterView) -> list[Step]:
 
 def even_replicas(map: ShardMap, view: ClusterView) -> list[Step]:
     """Even out the number of replicas per node. The newest group moves first, as it was created for new nodes."""
-    load = replica_counts(map.groups.values())
+    load = roles.replica_counts(map.groups.values())
     up = [node for node in map.nodes.values() if node.state is NodeState.UP]
     for full in sorted(up, key=lambda node: (-load[node.id] / node.weight, node.id)):
         rest = (load[full.id] - 1) / full.weight
@@ -214,7 +205,7 @@ def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
 
 def _keeps_zones(group: Group, source: str, target: str, map: ShardMap) -> bool:
     """Return whether the group spans at least as many zones after the move."""
-    zones = zones_of({m.node for m in group.members} - {source}, map.nodes)
+    zones = roles.zones_of(roles.nodes_of(group) - {source}, map.nodes)
     return map.nodes[target].zone not in zones or map.nodes[source].zone in zones
 
 
@@ -228,8 +219,8 @@ def _target(group: Group, leaving: str, map: ShardMap, view: ClusterView, load: 
     used = {m.node for m in (*group.members, *group.learners)}
     taken = used | _unfit(view)
     spare = [node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in taken]
-    zones = zones_of(used - {leaving}, map.nodes)
-    return min(spare, key=lambda node: preference(node, zones, load), default=None)
+    zones = roles.zones_of(used - {leaving}, map.nodes)
+    return min(spare, key=lambda node: roles.preference(node, zones, load), default=None)
 
 
 def is_healthy(map: ShardMap, view: ClusterView) -> bool:

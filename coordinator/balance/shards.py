@@ -11,14 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil, gcd
 
-from bus_kv.protocol.admin import (
-    AdminRequest,
-    CancelRequest,
-    CreateKeyspaceRequest,
-    CreateShardRequest,
-    MergeRequest,
-    MoveRequest,
-)
+from bus_kv.protocol import admin
 from bus_kv.protocol.shard_map import Group, GroupState, NodeState, Shard, ShardMap, ShardState
 from coordinator.balance.nodes import GAIN_MIN, UNEVEN, AwaitSizes, MoveShards, Split, Step, is_uneven
 from coordinator.groups.roles import busy_groups, by_factor, can_take, nodes_of, unused_ids
@@ -96,14 +89,14 @@ def missing_group(map: ShardMap, view: ClusterView) -> list[Step]:
     """Create a missing group on the nodes of the fullest one, and give it its share of the bytes."""
     nodes = sum([node.state is NodeState.UP for node in map.nodes.values()])
     for factor, groups in by_factor(map).items():
-        total = sum([_bytes(group, view) for group in groups])
+        total = sum([bytes_in(group, view) for group in groups])
         wanted = _wanted_groups(factor, nodes, total, map, view)
         if len(groups) >= wanted:
             continue
         if late := [g.id for g in groups if view.loads.current(g.id, map) is None]:
             return [AwaitSizes(late[0])]
         share = (total + sum([len(map.shards_of(group.id)) for group in groups])) / wanted
-        for giver in sorted(groups, key=lambda g: -_bytes(g, view) - len(map.shards_of(g.id))):
+        for giver in sorted(groups, key=lambda g: -bytes_in(g, view) - len(map.shards_of(g.id))):
             if steps := _divide(giver.id, share, map, view):
                 return steps
     return []
@@ -142,7 +135,7 @@ def spare_groups(map: ShardMap, view: ClusterView) -> dict[str, MoveShards]:
     up = sum([node.state is NodeState.UP for node in map.nodes.values()])
     found = {}
     for factor, groups in by_factor(map).items():
-        total = 2 * sum([_bytes(group, view) for group in groups])
+        total = 2 * sum([bytes_in(group, view) for group in groups])
         wanted = max([_wanted_groups(factor, count, total, map, view) for count in (nodes, up)])
         if len(groups) > wanted and (step := _dissolve(groups, map, view)):
             found[str(factor)] = step
@@ -151,7 +144,7 @@ def spare_groups(map: ShardMap, view: ClusterView) -> dict[str, MoveShards]:
 
 def _dissolve(groups: list[Group], map: ShardMap, view: ClusterView) -> MoveShards | None:
     """Move the shards of the smallest group to the group that needs the least copying."""
-    groups = sorted(groups, key=lambda group: (_bytes(group, view), -group.created))
+    groups = sorted(groups, key=lambda group: (bytes_in(group, view), -group.created))
     fit = [group for group in groups if is_fit(group, map, view)]
     for giver in groups:
         shards = tuple([shard.id for shard in map.shards_of(giver.id)])
@@ -185,7 +178,7 @@ def _wanted_groups(factor: int, nodes: int, total: int, map: ShardMap, view: Clu
     return even
 
 
-def _bytes(group: Group, view: ClusterView) -> int:
+def bytes_in(group: Group, view: ClusterView) -> int:
     load = view.loads.of(group.id)
     return load.bytes if load else 0
 
@@ -343,17 +336,18 @@ def rates_of(group: str, map: ShardMap, view: ClusterView) -> dict[str, float] |
     return rates
 
 
-def pinned_shards(request: AdminRequest, map: ShardMap) -> list[str]:
+def pinned_shards(request: admin.AdminRequest, map: ShardMap) -> list[str]:
     """Return the shards that an admin request places in a group. "name/" stands for a whole keyspace."""
     match request:
-        case MoveRequest() | CreateShardRequest() if request.group:
+        case admin.MoveRequest() | admin.CreateShardRequest() if request.group:
             return [request.shard]
-        case CreateKeyspaceRequest() if request.group:
+        case admin.CreateKeyspaceRequest() if request.group:
             return [f"{request.keyspace}/"]
-        case CancelRequest():
+        case admin.CancelRequest():
             return [s.id for shards in map.routes.values() for s in shards if request.shard in (s.id, s.group)]
-        case MergeRequest(left, right) if len({map.shards[id].group for id in (left, right) if id in map.shards}) > 1:
-            return [left, right]
+        case admin.MergeRequest(left, right):
+            groups = {map.shards[id].group for id in (left, right) if id in map.shards}
+            return [left, right] if len(groups) > 1 else []
     return []
 
 

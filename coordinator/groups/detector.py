@@ -60,7 +60,6 @@ class Suspicion:
 class Outage:
     """When and why a node was declared down."""
 
-    node: str
     at_ns: int
     since_ns: int
     """Time of the last heartbeat, or of the suspicion."""
@@ -165,8 +164,8 @@ class Detector:
             return
         if suspicion.probes >= self._knobs.probes_max:
             self._confirm(suspicion, now_ns)
-            return
-        suspicion.due_ns = min(suspicion.due_ns, now_ns + PROBE_TIMEOUT_NS // 3)
+        else:
+            suspicion.due_ns = min(suspicion.due_ns, now_ns + PROBE_TIMEOUT_NS // 3)
 
     def next_deadline_ns(self) -> int:
         candidates = [suspicion.due_ns for suspicion in self.suspicions.values()]
@@ -212,7 +211,7 @@ class Detector:
         if not is_orderly:
             seen.outages_ns.append(now_ns)
         suspicion = self.suspicions.pop(node, None)
-        self.outages[node] = Outage(node, now_ns, since_ns, cause, suspicion)
+        self.outages[node] = Outage(now_ns, since_ns, cause, suspicion)
 
     # ---- up again ----
 
@@ -339,8 +338,7 @@ class Monitor:
         # A restore skips epochs, so only a map that is as new as the node's can tell.
         is_current = map is not None and map.map_version >= max(beat.map_version, 1)
         if map is not None and is_current and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
-            error = MalformedRequest(f"no map can have assigned epoch {promised}")
-            context.drop("heartbeat", error)
+            context.drop("heartbeat", MalformedRequest(f"no map can have assigned epoch {promised}"))
             return
         view.beats[beat.node] = beat
         (view.full.add if beat.trouble else view.full.discard)(beat.node)

@@ -325,6 +325,19 @@ def fittest(members: Sequence[Member], view: ClusterView) -> Sequence[Member]:
     return members
 
 
+def filled_up(members: Sequence[Member], wanted: int, map: ShardMap) -> Members:
+    """Add the preferred nodes that are up, until there are `wanted` members or no more nodes."""
+    chosen = {member.node: member for member in members}
+    while len(chosen) < wanted:
+        spare = [node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in chosen]
+        if not spare:
+            break
+        zones, load = zones_of(chosen, map.nodes), replica_counts(map.groups.values())
+        best = min(spare, key=lambda node: preference(node, zones, load))
+        chosen[best.id] = Member(best.id, best.incarnation)
+    return tuple(chosen.values())
+
+
 def member_of(map: ShardMap, id: str) -> Member:
     return Member(id, map.nodes[id].incarnation)
 

@@ -19,20 +19,8 @@ from bus_kv.protocol.messages.shards import AwaitPart, PartStored, RangesChanged
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState
-from coordinator.groups.roles import (
-    MOVES_MAX,
-    Roles,
-    awaits_shards,
-    can_take,
-    copies_to_keep,
-    fittest,
-    has_kept_copies,
-    is_stopped,
-    next_epoch,
-    reconfigured,
-    with_group,
-    with_record,
-)
+from coordinator.groups import roles
+from coordinator.groups.roles import Roles, with_group, with_record
 from coordinator.shards.layout import with_merge
 from coordinator.shards.ranges import AT_REST, REFUSAL_RETRY_NS, awaits_logs, order_of, with_shards
 from coordinator.view import ClusterView, HandOverProgress, hand_over_key, is_epoch_above
@@ -66,7 +54,7 @@ def with_target(id: str, target: str, map: ShardMap, view: ClusterView, nonce: C
 def _roles_beside(shard: Shard, id: str, map: ShardMap, view: ClusterView) -> Roles:
     """Return the roles of a new group on the shard's nodes. The node that leads the fewest groups is primary."""
     members, led = map.groups[shard.group].members, [g.primary for g in map.groups.values()]
-    primary = min([member.node for member in fittest(members, view)], key=led.count)
+    primary = min([member.node for member in roles.fittest(members, view)], key=led.count)
     if id in map.shards or led.count(primary) >= GROUPS_MAX:
         why = f"{id} is a shard" if id in map.shards else "the nodes have too many groups"
         raise PreconditionFailed(f"{why}: name one of `bus-kv groups list`")
@@ -146,10 +134,10 @@ def obstacle(giver: str, target: str, map: ShardMap, view: ClusterView) -> str:
     group = map.groups.get(target)
     if group is None or group.carries:
         return f"group {target} is gone or is a temporary carrier"
-    if is_stopped(group, view):
+    if roles.is_stopped(group, view):
         return f"group {target} has stopped"
     lacking = [m.node for m in group.members if m not in map.groups[giver].members]
-    unfit = [node for node in lacking if not can_take(node, map, view)]
+    unfit = [node for node in lacking if not roles.can_take(node, map, view)]
     if unfit and _is_steady(group, map, view):
         return f"node {unfit[0]} of group {target} is full, is being drained or has a wrong clock"
     return ""
@@ -172,8 +160,8 @@ def _is_steady(group: Group, map: ShardMap, view: ClusterView) -> bool:
     if len(group.members) > group.factor or not all(view.is_up(m) for m in group.members):
         return False
     staying = [node for node in map.nodes_of(group) if node.state is NodeState.UP]
-    has_spare = any(can_take(id, map, view) and not group.member(id) for id in map.nodes)
-    return len(staying) == group.factor or not has_spare or awaits_shards(group, map)
+    has_spare = any(roles.can_take(id, map, view) and not group.member(id) for id in map.nodes)
+    return len(staying) == group.factor or not has_spare or roles.awaits_shards(group, map)
 
 
 def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool:
@@ -189,17 +177,17 @@ def _advance_route(
     if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
         return map
     if can_hand_over(giver, taker):
-        if len(taker.members) < copies_to_keep(map.routes[giver.id, target], taker, map):
+        if len(taker.members) < roles.copies_to_keep(map.routes[giver.id, target], taker, map):
             return map
         if is_epoch_above(taker, giver.epoch):
             return _begin_hand_over(map.routes[giver.id, target], taker, map)
-        roles = Roles(taker.members, taker.primary)
-        return with_record(reconfigured(taker, roles, next_epoch(map, view), nonce()), map)
+        same = Roles(taker.members, taker.primary)
+        return with_record(roles.reconfigured(taker, same, roles.next_epoch(map, view), nonce()), map)
     if taker.carries:
         return map  # the carrier has left with other shards; wait for the next one
     if giver.carries and giver.carries[1] == target:
         return _advance_carrier(giver, taker, map)
-    ids = (f"t{number}" for number in count(next_epoch(map, view)))
+    ids = (f"t{number}" for number in count(roles.next_epoch(map, view)))
     id = next(id for id in ids if id not in map.groups and id not in map.shards)
     # Prefer a primary that is also in the target, to save a change of primary.
     leaders = [m.node for m in giver.members if m in taker.members] or [giver.primary]
@@ -228,7 +216,7 @@ def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
     extra = [m.node for m in carrier.members if m not in target.members]
     if not extra:
         return with_record(replace(carrier, factor=len(target.members)), map)
-    if sum(group.move is not None for group in map.groups.values()) >= MOVES_MAX:
+    if sum(group.move is not None for group in map.groups.values()) >= roles.MOVES_MAX:
         return map
     source = min(extra, key=lambda node: node == carrier.primary)
     return with_record(replace(carrier, move=(source, lacking[0])), map)
@@ -332,7 +320,7 @@ def with_finished_hand_overs(map: ShardMap, view: ClusterView) -> ShardMap:
     for shards in hand_overs(map):
         progress = view.work.hand_over(shards[0].group, map)
         if progress and has_arrived(progress):
-            if has_kept_copies(map.groups[shards[0].taker], map):
+            if roles.has_kept_copies(map.groups[shards[0].taker], map):
                 map = _with_taker(shards, map, AT_REST)
         elif progress and _is_part_lost(progress, map, view):
             empty = {"state": ShardState.NEW, "since": map.map_version + 1}

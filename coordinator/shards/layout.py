@@ -19,24 +19,13 @@ from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import CountKeys, KeyCount
 from bus_kv.protocol.settings import GROUPS_MAX
-from bus_kv.protocol.shard_map import (
-    DeletedRange,
-    Group,
-    Keyspace,
-    Member,
-    Node,
-    NodeState,
-    Shard,
-    ShardMap,
-    ShardState,
-    settings_of,
-)
-from coordinator.groups.roles import Roles, fittest, is_stopped, preference, replica_counts, unused_ids, with_group
+from bus_kv.protocol.shard_map import DeletedRange, Group, Keyspace, NodeState, Shard, ShardMap, ShardState, settings_of
+from coordinator.groups.roles import Roles, filled_up, fittest, is_stopped, unused_ids, with_group
 from coordinator.shards.ranges import AT_REST, awaits_logs, with_shards, without_records
 from coordinator.view import ClusterView
 
 SHARD_CHARS_MAX = 64
-"""Leaves room for the number in a shard id, `<keyspace>-<number>`."""
+"""A shard's id is `<keyspace>-<number>`. The name is shortened to stay within this."""
 MERGED_MAX = 1000
 """How many merged shards the map remembers, because receipts name shards."""
 
@@ -82,9 +71,7 @@ def with_keyspace(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView,
     """Add a keyspace and spread its NEW shards over the groups. Raises PreconditionFailed, ShardUnavailable."""
     deleted = [s for s in old.changing if (s.keyspace, s.state) == (name, ShardState.DELETED)]
     exists = name in old.keyspaces and not old.keyspaces[name].is_deleted
-    if exists or _has_to_wait(deleted, old, view) or name in old.keyspaces:
-        return old
-    if name in old.reveal_targets:
+    if exists or _has_to_wait(deleted, old, view) or name in old.keyspaces or name in old.reveal_targets:
         return old
     was = [known for known in old.was if known.keyspace == name]
     same = [known for known in was if known.policy == new.settings.policy]
@@ -212,7 +199,7 @@ def _added(
     check_running([group for _, group in new], map, view)
     _check_choice(new[0][0].group, keyspace.replication_factor, map)
     for id in dict.fromkeys([group for _, group in new if group not in map.groups]):
-        members = _place(keyspace.replication_factor, map.nodes, map.groups)
+        members = filled_up((), keyspace.replication_factor, map)
         if not members:
             raise ShardUnavailable("no node is up that could take the shard: start one, then retry")
         led = Counter(group.primary for group in map.groups.values())
@@ -226,18 +213,6 @@ def _added(
     }
     merged = {id: heir for id, heir in map.merged.items() if id not in shards}
     return replace(map, shards={**map.shards, **shards}, merged=merged)
-
-
-def _place(wanted: int, nodes: dict[str, Node], groups: dict[str, Group]) -> tuple[Member, ...]:
-    """Choose up to `wanted` members for a new group."""
-    load = replica_counts(groups.values())
-    spare = {id: node for id, node in nodes.items() if node.state is NodeState.UP}
-    chosen: list[Node] = []
-    while spare and len(chosen) < wanted:
-        zones = {node.zone for node in chosen if node.zone}
-        best = min(spare.values(), key=lambda node: preference(node, zones, load))
-        chosen.append(spare.pop(best.id))
-    return tuple(Member(node.id, node.incarnation) for node in chosen)
 
 
 # ---- split and merge ----
@@ -381,7 +356,7 @@ class Deletion:
         counts = [count.keys for count in self._counts.values() if isinstance(count, KeyCount)]
         return sum(counts) if len(counts) == len(self._groups) else None
 
-    def change(self, map: ShardMap, nonce: Callable[[], str]) -> ShardMap:
+    def change(self, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
         """Mark the shards DELETED once they are counted. Raises PreconditionFailed, ShardUnavailable."""
         shards = [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]
         revealed = {name for name, staging in map.staged.items() if staging.reveal}
@@ -408,7 +383,7 @@ class Deletion:
             # A taker may have the only copy of a moving shard, so it goes only if the operator names it.
             may_go = id == self._group or id not in map.moving
             if may_go and all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
-                map = _without_group(id, map, self._view, nonce)
+                map = _without_group(id, map, view, nonce)
         return map
 
     def _has_to_wait(self, shards: list[Shard], map: ShardMap) -> bool:
@@ -435,7 +410,7 @@ class Deletion:
         if len(self._counts) < len(self._groups) or is_named:
             return False
         is_left = all(s.state is ShardState.DELETED and s.group in stopped for s in shards)
-        return is_left and self.change(map, str) is map
+        return is_left and self.change(map, self._view, str) is map
 
     def _given_up(self, map: ShardMap) -> list[str]:
         """Return the stopped groups that a forced deletion does not wait for."""

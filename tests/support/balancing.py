@@ -15,7 +15,7 @@ from coordinator.balance.balancer import AutoBalancer, with_balance
 from coordinator.balance.shards import with_factors
 from coordinator.groups.roles import nodes_of
 from coordinator.view import ClusterView
-from tests.support.maps import a_group, a_map, a_node, a_shard
+from tests.support.maps import a_group, a_map, a_node, a_shard, group_holding
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +36,7 @@ class World:
         self.ask: Any = self._middle
         self.idle_cores = 4.0
         self.copied = 0
-        self._growth = AutoBalancer(self.view, lambda *call: self.ask(*call), KNOBS, max_payload_bytes)
+        self._growth = AutoBalancer(self.view, lambda *call: self.ask(*call), max_payload_bytes)
         self._keys: dict[bytes, tuple[int, int]] = {}
         """Token -> bytes, operations per second."""
         self._tokens: list[bytes] = []
@@ -141,7 +141,7 @@ class World:
         used = {shard.group for shard in shards.values()}
         groups = {id: self._done(group) for id, group in map.groups.items() if id in used}
         for id, shard in shards.items():
-            new = nodes_of(groups[shard.group]) - nodes_of(map.group_of(id))
+            new = nodes_of(groups[shard.group]) - nodes_of(group_holding(id, map))
             self.copied += len(new) * self.numbers(shard)[1]
         self.map = map.changed(shards=shards, groups=groups)
 

@@ -84,6 +84,10 @@ def a_deleted_range(
     return DeletedRange("default", KEYSPACE.number, policy, start, end, group, until_ms)
 
 
+def group_holding(shard: str, map: ShardMap) -> Group:
+    return map.groups[map.shards[shard].group]
+
+
 def a_map(
     *records: Group | Shard, version: int = 1, keyspace: Keyspace = KEYSPACE, nodes: Iterable[Node] = (), **more: Any
 ) -> ShardMap:

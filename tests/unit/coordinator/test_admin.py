@@ -8,7 +8,6 @@ from msgspec import structs
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import CreateShardRequest, admin_request
 from bus_kv.protocol.codec import encode_cbor, encode_json
 from bus_kv.protocol.messages.heartbeat import Heartbeat
@@ -34,7 +33,7 @@ class Harness:
     def __init__(self) -> None:
         self.view = ClusterView()
         self.ask_node: Any = lambda *_: None
-        self.admin = Admin(self.view, lambda *call: self.ask_node(*call), Operations(), Knobs(), 1 << 20)
+        self.admin = Admin(self.view, lambda *call: self.ask_node(*call), Operations(), 1 << 20)
         self.replies: list[Any] = []
 
     def ask(self, verb: str, *, map: ShardMap | None = None, **fields: Any) -> None:

@@ -20,7 +20,7 @@ from coordinator.coordinator import next_map
 from coordinator.groups.roles import with_record
 from coordinator.shards.hand_over import HandOverDriver
 from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
-from tests.support.maps import WHOLE, a_group, a_node, a_shard, members_of
+from tests.support.maps import WHOLE, a_group, a_node, a_shard, group_holding, members_of
 from tests.support.slow import slow
 
 if TYPE_CHECKING:
@@ -248,7 +248,7 @@ def test_an_abandoned_move_leaves_the_shard_available(why: str) -> None:
         cluster.ask("cancel", shard="s2")
     cluster.view.down |= {"n4", "n5", "n6"} if why == "stopped" else set()
     cluster.view.full |= {"n6"} if why == "full" else set()
-    assert (cluster.has_moved(), cluster.map.group_of("s2").carries) == (False, None)
+    assert (cluster.has_moved(), group_holding("s2", cluster.map).carries) == (False, None)
     assert cluster.story()[-1] == ("cancelled" if why == "cancelled" else "given_up")
 
 
@@ -256,10 +256,10 @@ def test_an_abandoned_move_leaves_the_shard_available(why: str) -> None:
 def test_a_move_that_is_cancelled_while_it_copies_changes_no_member(move: dict[str, str]) -> None:
     cluster = beside("n1 n2 n4")
     cluster.ask("move", shard="s2", **move)
-    cluster.until(lambda: cluster.map.group_of("s2").learners)
+    cluster.until(lambda: group_holding("s2", cluster.map).learners)
     cluster.ask("cancel", shard="s2")
-    cluster.until(lambda: not cluster.map.group_of("s2").learners)
-    assert cluster.map.group_of("s2").members == members_of("n1 n2 n3")
+    cluster.until(lambda: not group_holding("s2", cluster.map).learners)
+    assert group_holding("s2", cluster.map).members == members_of("n1 n2 n3")
     assert not cluster.has_moved()
 
 

@@ -16,6 +16,7 @@ from coordinator.balance.shards import expedite_spare_groups, pinned_shards
 from coordinator.groups.roles import nodes_of, sharing_a_zone, zones_of
 from coordinator.shards.layout import NewKeyspace, with_keyspace
 from tests.support.balancing import KNOBS, World
+from tests.support.maps import group_holding
 from tests.support.slow import slow
 
 MB = 1 << 20
@@ -219,7 +220,7 @@ def test_a_keyspace_leaves_a_shared_group_for_its_factor(factor: int, copied: in
     world.put(range(7), 10, keyspace="own")
     assert plan_of(world)["copied"] >= copied
     world.settle()
-    assert [len(world.map.group_of(id).members) for id in ("s1", "own_0")] == [3, factor]
+    assert [len(group_holding(id, world.map).members) for id in ("s1", "own_0")] == [3, factor]
     assert world.copied == copied
 
 
@@ -249,7 +250,7 @@ def test_every_cluster_converges(seed: int) -> None:
     assert not world.run(LONG_S)
     map = world.map
     for id, shard in map.shards.items():
-        group = map.group_of(id)
+        group = group_holding(id, map)
         assert group.factor == map.keyspaces[shard.keyspace].replication_factor
         has_all = zones_of(nodes_of(group), map.nodes) == zones_of(map.nodes, map.nodes)
         assert has_all or not sharing_a_zone(group.members, map.nodes)
