@@ -65,10 +65,6 @@ async def exported(
         yield
 
 
-def _labels(source: Source, reading: Reading) -> list[str]:
-    return [source.id, *reading[2]]
-
-
 # ---- Prometheus ----
 
 
@@ -93,21 +89,17 @@ def _family(source: Source, metric: Metric, readings: list[Reading]) -> Any:
     name, text = metric.prometheus_name, metric.meaning
     if metric.kind == HISTOGRAM:
         histogram = HistogramMetricFamily(name, text, labels=labels)
-        for reading in readings:
-            assert isinstance(reading[1], Durations)
-            histogram.add_metric(_labels(source, reading), _buckets(reading[1]), reading[1].total_ns / 1e9)
+        for _, durations, values in readings:
+            assert isinstance(durations, Durations)
+            # Prometheus expects cumulative counts.
+            buckets = [*zip([*map(str, BOUNDS_S), "+Inf"], accumulate([*durations.counts]), strict=True)]
+            histogram.add_metric([source.id, *values], buckets, durations.total_ns / 1e9)
         return histogram
     family = CounterMetricFamily if metric.kind == COUNTER else GaugeMetricFamily
     numbers = family(name, text, labels=labels)
-    for reading in readings:
-        numbers.add_metric(_labels(source, reading), reading[1])  # type: ignore[arg-type]
+    for _, number, values in readings:
+        numbers.add_metric([source.id, *values], number)  # type: ignore[arg-type]
     return numbers
-
-
-def _buckets(durations: Durations) -> list[tuple[str, float]]:
-    """Return cumulative bucket counts, as Prometheus expects."""
-    bounds = [*map(str, BOUNDS_S), "+Inf"]
-    return [*zip(bounds, accumulate([*durations.counts]), strict=True)]
 
 
 # ---- OTLP ----
@@ -160,7 +152,7 @@ class _Pusher:
         from opentelemetry.sdk.metrics import export as sdk
 
         since_start = sdk.AggregationTemporality.CUMULATIVE
-        points = [self._point(metric, reading) for reading in readings]
+        points = [self._point(reading) for reading in readings]
         data: Any = sdk.Gauge(points)
         if metric.kind == HISTOGRAM:
             data = sdk.Histogram(points, since_start)
@@ -168,11 +160,11 @@ class _Pusher:
             data = sdk.Sum(points, since_start, is_monotonic=True)
         return sdk.Metric(metric.name, metric.meaning, metric.unit, data)
 
-    def _point(self, metric: Metric, reading: Reading) -> Any:
+    def _point(self, reading: Reading) -> Any:
         from opentelemetry.sdk.metrics import export as sdk
 
-        names, value = (PROCESS, *metric.attributes), reading[1]
-        attributes = dict(zip(names, _labels(self._source, reading), strict=True))
+        metric, value, values = reading
+        attributes = {PROCESS: self._source.id} | dict(zip(metric.attributes, values, strict=True))
         when = (self._began_ns, time.time_ns())
         if not isinstance(value, Durations):
             return sdk.NumberDataPoint(attributes, *when, value)

@@ -329,8 +329,7 @@ class LocalCluster:
 
     def obituaries(self) -> dict[str, str]:
         """Return the exit reason of each process that has exited, by name."""
-        all = {name: child.obituary() for name, child in self.children.items()}
-        ended = {name: text for name, text in all.items() if text is not None}
+        ended = {name: text for name, child in self.children.items() if (text := child.obituary())}
         if self._nats is not None and self._nats.obituary():
             ended[_NATS_NAME] = f"nats-server exited (log: {self._nats.log_path})"
         return ended
@@ -397,8 +396,7 @@ def _lock(folder: Path) -> int:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         handle = os.open(folder / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     except OSError as error:
-        reason = error.strerror or str(error)
-        raise ClusterError(f"data directory {folder} cannot be written: {reason}") from None
+        raise ClusterError(f"data directory {folder} cannot be written: {error.strerror or error}") from None
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:

@@ -167,20 +167,16 @@ class Child:
             self._guard.forget(self.pid)
 
     def obituary(self) -> str | None:
-        """Return the exit reason and the last log line, or None if the process is running."""
+        """Return the exit reason and the log's last error or last line. Return None if the process is running."""
         if self._process is None or self._process.returncode is None:
             return None
         self._forget()
         code = self._process.returncode
         how = f"exit code {code}" if code >= 0 else f"signal {signal.Signals(-code).name}"
-        last = self._last_line()
-        return f"{self.name} ended with {how}{f': {last}' if last else ''} (log: {self.log_path})"
-
-    def _last_line(self) -> str:
-        """Return the last error message in the log, or the last line if there is none."""
         lines = self._log_tail()
         errors = [line for line in lines if line.startswith("bus-kv: ")]
-        return (errors or lines or [""])[-1].removeprefix("bus-kv: ")
+        last = (errors or lines or [""])[-1].removeprefix("bus-kv: ")
+        return f"{self.name} ended with {how}{f': {last}' if last else ''} (log: {self.log_path})"
 
     def _log_tail(self) -> list[str]:
         """Return the last lines that the newest process has logged."""

@@ -350,12 +350,9 @@ async def monitoring(db: Client, options: ConnectOptions) -> AsyncIterator[Clust
     await bus.open()
     task = asyncio.create_task(monitor.run())
     try:
-        for subject, on_event in (
-            (subjects.map_event, monitor.on_map_event),
-            (subjects.failover_event("*"), monitor.on_failover_event),
-            (subjects.coordinator_heartbeat("*"), monitor.on_coordinator_event),
-        ):
-            bus.subscribe(subject, on_event, is_optional=True)
+        bus.subscribe(subjects.map_event, monitor.on_map_event, is_optional=True)
+        bus.subscribe(subjects.failover_event("*"), monitor.on_failover_event, is_optional=True)
+        bus.subscribe(subjects.coordinator_heartbeat("*"), monitor.on_coordinator_event, is_optional=True)
         yield monitor
     finally:
         task.cancel()

@@ -135,16 +135,12 @@ async def _replaceable(db: Client, targets: Iterable[str], replace: bool) -> lis
     existing = (await db.map()).keyspaces
     used = [name for name in targets if name in existing]
     for name in used:
-        if name != "default" or await _has_keys(db):
+        if name != "default" or [entry async for entry in db.scan(limit=1, consistency="quorum")]:
             raise PreconditionFailed(
                 f"keyspace {name} exists: restore beside it with --keyspace and --as, or in "
                 "its place with --replace, which discards the keys that it has now"
             )
     return used
-
-
-async def _has_keys(db: Client) -> bool:
-    return bool([entry async for entry in db.scan(limit=1, consistency="quorum")])
 
 
 async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: bool) -> int:

@@ -133,8 +133,7 @@ class Backup:
         existing = self._cut.keyspaces
         names = self._wanted or existing
         if unknown := [name for name in names if name not in existing]:
-            advice = "see `bus-kv keyspaces list`"
-            raise KeyspaceUnknown(f"there is no keyspace {unknown[0]!r}; {advice}")
+            raise KeyspaceUnknown(f"there is no keyspace {unknown[0]!r}; see `bus-kv keyspaces list`")
         if self._previous and (reason := objection(self._previous, existing, names, self._is_forced)):
             raise BackupError(f"this must not become the newest backup in {self._folder.name}: {reason}")
         for name in self._streams.keys() - names:

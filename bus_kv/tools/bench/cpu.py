@@ -11,7 +11,7 @@ import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.tools.bench.measure import Timing
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Data, Setup, Workload, load, run
+from bus_kv.tools.bench.workloads import BenchPlan, Data, Setup, Workload, load, run
 
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PROC = Path("/proc")
@@ -46,13 +46,9 @@ def cpu_by_thread_s(pid: int) -> dict[str, float]:
             # `stat` counts in ticks of 10 ms, so a short round would have none. Most kernels also count nanoseconds.
             if (precise := task / "schedstat").exists():
                 seconds = max(seconds, int(precise.read_text().split()[0]) / 1e9)
-            kind = LOOP if task.name == str(pid) else _kind(name)
+            kind = LOOP if task.name == str(pid) else next(filter(name.startswith, (LOG, STATE)), OTHER)
             used_s[kind] = used_s.get(kind, 0.0) + seconds
     return {kind: used_s[kind] for kind in (LOOP, LOG, STATE, OTHER) if kind in used_s}
-
-
-def _kind(name: str) -> str:
-    return next((kind for kind in (LOG, STATE) if name.startswith(kind)), OTHER)
 
 
 def _read(stat: Path) -> tuple[str, float]:
@@ -87,11 +83,7 @@ class Profile:
 
 async def measure_profile(plan: BenchPlan, setup: Setup) -> list[Profile]:
     """Profile each workload in a private cluster. Raises ClusterError."""
-    setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
-    async with (
-        LocalCluster(setup.folder, nodes=setup.nodes, knobs=FIXED_LAYOUT) as cluster,
-        bus_kv.connect(options=cluster.connection) as db,
-    ):
+    async with setup.cluster() as cluster, bus_kv.connect(options=cluster.connection) as db:
         data = plan.data()
         setup.note(f"loading {plan.keys:,} keys")
         await load(db, data)
@@ -128,8 +120,7 @@ def _used_s(pids: dict[str, int], cluster: LocalCluster) -> dict[tuple[str, str]
             if process.startswith("nats-server"):
                 used_s[process, "all"] = cpu_s(pid)
             else:
-                by_thread = cpu_by_thread_s(pid)
-                used_s |= {(process, thread): s for thread, s in by_thread.items()}
+                used_s |= {(process, thread): s for thread, s in cpu_by_thread_s(pid).items()}
     except OSError:
         ended = "; ".join(cluster.obituaries().values())
         raise ClusterError(ended or "a process exited during the measurement") from None

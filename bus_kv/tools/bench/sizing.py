@@ -6,9 +6,8 @@ import asyncio
 import os
 
 import bus_kv
-from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench.cpu import cpu_s, peak_bytes
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, BenchPlan, Setup
+from bus_kv.tools.bench.workloads import BenchPlan, Setup
 
 SINGLE_WRITES_MAX = 2000
 
@@ -18,11 +17,7 @@ async def measure_sizing(plan: BenchPlan, setup: Setup) -> list[dict[str, object
 
     A row has the CPU time per write of the primary, of a backup and of NATS, and the sizes on the primary afterwards.
     """
-    setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
-    async with (
-        LocalCluster(setup.folder, nodes=setup.nodes, knobs=FIXED_LAYOUT) as cluster,
-        bus_kv.connect(options=cluster.connection) as db,
-    ):
+    async with setup.cluster() as cluster, bus_kv.connect(options=cluster.connection) as db:
         (group,) = (await db.map()).groups
         primary = group.primary
         backup = next((id for id in group.members if id != primary), None)

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from bus_kv.client.client import Client
-from bus_kv.client.queries import SCAN
+from bus_kv.client.queries import SCAN, pages
+from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.requests import given
 from bus_kv.tools.bench.measure import Figures, Result, Timing, pick, run_callers
 
@@ -78,6 +79,11 @@ class Setup:
     note: Callable[[str], None]
     """Prints a progress message."""
 
+    def cluster(self, root: str = "bkv") -> LocalCluster:
+        """Announce a private cluster, and return it for `async with`."""
+        self.note(f"starting a private cluster of {self.nodes} node(s) in {self.folder}")
+        return LocalCluster(self.folder, nodes=self.nodes, root=root, knobs=FIXED_LAYOUT)
+
 
 class WorkloadFigures(Figures):
     workload: str
@@ -138,9 +144,7 @@ async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Tim
     starts = [i * last // MANY_CALLERS_MAX for i in range(MANY_CALLERS_MAX)]
 
     async def read(start: bytes) -> None:
-        left, cursor = count, None
-        while left:
-            page = await SCAN.send(db.call, given(start=start, cursor=cursor, limit=left))
-            left, cursor = left - len(page["items"]), page["cursor"]
+        async for _ in pages(db.call, SCAN, given(start=start), count, MANY):
+            pass
 
     return await run_callers(read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count)

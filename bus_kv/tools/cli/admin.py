@@ -144,8 +144,7 @@ async def config_set(
     - `bus-kv config set replication_factor 5 --keyspace default`
     - `bus-kv config set groups 3`
     """
-    fields = {"keyspace": keyspace, str(name): _parse_setting(name, value)}
-    settings = await call.admin("config", fields)
+    settings = await call.admin("config", {"keyspace": keyspace, str(name): _parse_setting(name, value)})
     call.out.document(settings)
     owner = f"keyspace {keyspace}" if name in _KEYSPACE_SETTINGS else "the cluster"
     call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
@@ -301,8 +300,7 @@ async def shards_transfer(
 
     - `bus-kv shards transfer s1 --to n2`
     """
-    reply = shaped(await call.admin("transfer", {"shard": shard, "to": to}), ServedGroup)
-    _print_roles(call, reply)
+    _print_roles(call, shaped(await call.admin("transfer", {"shard": shard, "to": to}), ServedGroup))
 
 
 async def failover_run(call: Call, shard: ShardOrGroup) -> None:
@@ -314,8 +312,7 @@ async def failover_run(call: Call, shard: ShardOrGroup) -> None:
     - `bus-kv failover run s1`
     - `bus-kv failover run g1 --json`
     """
-    reply = shaped(await call.admin("failover", {"shard": shard}), ServedGroup)
-    _print_roles(call, reply)
+    _print_roles(call, shaped(await call.admin("failover", {"shard": shard}), ServedGroup))
 
 
 def _print_roles(call: Call, shard: ServedGroup) -> None:
@@ -379,8 +376,7 @@ async def shards_rebalance(
     - `bus-kv shards rebalance --dry-run`
     - `bus-kv shards rebalance --wait`
     """
-    waits = wait and not dry_run
-    if waits:
+    if wait and not dry_run:
         moves = await call.with_client(lambda db: watched(call, db, rebalance(db)))
     else:
         moves = shaped(await call.admin("rebalance", {"dry_run": dry_run}), RebalancePlan)
@@ -388,13 +384,10 @@ async def shards_rebalance(
     if not moves.steps:
         call.out.line("the cluster is balanced: nothing to move")
     else:
-        steps = moves.steps
-        rows = [[i, _step_text(step), step.bytes, step.copied] for i, step in enumerate(steps, 1)]
+        rows = [[i, _step_text(step), step.bytes, step.copied] for i, step in enumerate(moves.steps, 1)]
         call.out.table(["step", "action", "bytes", "copied"], rows)
-        state = "done" if waits else "started: see bus-kv operations list"
-        call.out.line(
-            f"{len(steps)} step(s), {moves.copied:,} bytes to copy; {'nothing was changed' if dry_run else state}"
-        )
+        state = "nothing was changed" if dry_run else "done" if wait else "started: see bus-kv operations list"
+        call.out.line(f"{len(rows)} step(s), {moves.copied:,} bytes to copy; {state}")
 
 
 def _step_text(step: RebalanceStep) -> str:

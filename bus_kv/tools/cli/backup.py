@@ -7,7 +7,6 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -16,10 +15,9 @@ from msgspec import Struct
 
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import unshaped
 from bus_kv.runtime.process import FAILED, OK
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, in_thread, is_confirmed, stop_on_sigterm
+from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, in_thread, is_confirmed, stop_on_sigterm
 from bus_kv.tools.cli.data import duration_ms
 from bus_kv.tools.cli.output import ids_text, time_text
 from bus_kv.tools.cli.progress import counting_bar
@@ -27,8 +25,6 @@ from bus_kv.tools.cli.progress import counting_bar
 if TYPE_CHECKING:
     from bus_kv.tools.backup.folder import Folder, Manifest
 
-KNOBS = Knobs(client_timeout_s=60.0)
-"""A long timeout, so that a restore survives a failover."""
 RETRY_S = 60.0
 """With --every, a failed backup is repeated after this time at the latest."""
 
@@ -113,7 +109,6 @@ async def backup_create(
                 if task.cancelling():  # the signal arrived just as the backup ended
                     break
                 await asyncio.sleep(started_s + pause_s - time.monotonic())
-        return
 
 
 async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool, keep_ms: int | None) -> None:
@@ -138,7 +133,7 @@ async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool,
 
     started_s = time.monotonic()
     try:
-        manifest = await call.with_client(take, KNOBS)
+        manifest = await call.with_client(take, PATIENT)
     except BackupError:
         await delete_old()  # the disk may be full
         raise
@@ -271,11 +266,10 @@ async def restore(
         started_s = time.monotonic()
         with counting_bar(call, "rows") as show:
             results = await call.with_client(
-                lambda db: restore(db, folder, manifest, names, replace=replace, advance=show), KNOBS
+                lambda db: restore(db, folder, manifest, names, replace=replace, advance=show), PATIENT
             )
     seconds = time.monotonic() - started_s
-    keyspaces = {target: asdict(result) for target, result in results.items()}
-    call.out.document({"id": manifest.id, "time": taken, "keyspaces": keyspaces, "seconds": round(seconds, 3)})
+    call.out.document({"id": manifest.id, "time": taken, "keyspaces": results, "seconds": round(seconds, 3)})
     for target, result in results.items():
         expired = f"; {result.expired:,} more have expired since" if result.expired else ""
         call.out.line(f"keyspace {target}: {result.keys:,} keys{expired}")

@@ -17,15 +17,7 @@ from bus_kv.runtime.interpreter import is_optimized
 from bus_kv.tools.bench import cpu, ycsb
 from bus_kv.tools.bench.measure import Figures, Timing
 from bus_kv.tools.bench.sizing import measure_sizing
-from bus_kv.tools.bench.workloads import (
-    FIXED_LAYOUT,
-    BenchPlan,
-    Distribution,
-    Setup,
-    Workload,
-    WorkloadFigures,
-    measure_all,
-)
+from bus_kv.tools.bench.workloads import BenchPlan, Distribution, Setup, Workload, WorkloadFigures, measure_all
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
 from bus_kv.tools.cli.progress import phase_bar
 
@@ -172,8 +164,7 @@ async def _private_cluster(call: Call, setup: Setup) -> AsyncIterator[LocalClust
     if call.names_nats:
         yield None
         return
-    setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
-    async with LocalCluster(setup.folder, nodes=setup.nodes, root=call.options.root, knobs=FIXED_LAYOUT) as cluster:
+    async with setup.cluster(call.options.root) as cluster:
         call.options = cluster.connection
         yield cluster
 

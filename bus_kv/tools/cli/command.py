@@ -45,7 +45,8 @@ NATS_DEADLINE_S = 3.0
 PROBE_AFTER_S = 1.0
 """Time without any reply after which a command checks whether a node is running."""
 PROBE_TIMEOUT_S = 3.0
-
+PATIENT = Knobs(client_timeout_s=60.0)
+"""A long timeout, so that a backup, a restore, a dump or a load survives a failover or a pause of the cluster."""
 
 _PANEL = "Connection (also BUS_KV_* in the environment, or --config)"
 
@@ -169,8 +170,7 @@ def run(out: Output, work: Coroutine[Any, Any, int | None]) -> int:
 
 
 def _fail(out: Output, code: str, reason: Exception | str, exit_code: int) -> int:
-    retry = exit_code == UNREACHABLE
-    out.failure({"code": code, "message": str(reason), "retry": retry})
+    out.failure({"code": code, "message": str(reason), "retry": exit_code == UNREACHABLE})
     return exit_code
 
 

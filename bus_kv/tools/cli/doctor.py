@@ -82,7 +82,7 @@ async def _examine(db: Client) -> list[Finding]:
         _nodes(stats),
         *await _coordinator(db),
         await _serving(db, health, map),
-        *[_limit(text) if text.startswith(SUBSCRIPTIONS_WARNING) else _floor(text) for text in health.warnings],
+        *[_warning(text) for text in health.warnings],
         *_keyspaces(map),
         _members(stats, health.serving),
         _zones(stats),
@@ -92,13 +92,11 @@ async def _examine(db: Client) -> list[Finding]:
     ]
 
 
-def _floor(warning: str) -> Finding:
-    return Finding("copies", True, warning, _RESTORE_FLOOR)
-
-
-def _limit(warning: str) -> Finding:
+def _warning(text: str) -> Finding:
+    if not text.startswith(SUBSCRIPTIONS_WARNING):
+        return Finding("copies", True, text, _RESTORE_FLOOR)
     advice = "for faster plain requests, raise max_subscriptions of the server, the account and the user node"
-    return Finding("subscriptions", True, warning, advice)
+    return Finding("subscriptions", True, text, advice)
 
 
 def _payload(health: Health) -> list[Finding]:
@@ -170,10 +168,9 @@ async def _serving(db: Client, health: Health, map: PublicMap) -> Finding:
             plan = shaped(await db.admin("recover", {}), RecoveryPlan)
     except (BusKVError, TimeoutError):
         return Finding("service", False, found, "check again shortly")
-    if not plan.lost and health.below_floor:
-        return Finding("service", False, found, _REACH_FLOOR)
     if not plan.lost:
-        return Finding("service", False, found, "the cluster is recovering: check again shortly")
+        advice = _REACH_FLOOR if health.below_floor else "the cluster is recovering: check again shortly"
+        return Finding("service", False, found, advice)
     steps = ["`bus-kv recover`"] if any(group.copies for group in plan.groups) else []
     steps += _steps_to_restore(plan, map)
     names = ", ".join([*plan.lost, *plan.unasked])

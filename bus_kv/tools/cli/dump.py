@@ -18,26 +18,21 @@ from bus_kv.client.admin import min_copies_for
 from bus_kv.client.client import Client
 from bus_kv.client.queries import SCAN, pages
 from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
-from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
+from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.requests import given
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
-from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
+from bus_kv.tools.cli.command import PATIENT, Call, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.progress import counting_bar
 from bus_kv.tools.load.dump import Contents, DumpedKeyspace, DumpRow, DumpWriter, whole_file
 from bus_kv.tools.load.rows import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX
-
-KNOBS = Knobs(client_timeout_s=60.0)
-"""A long timeout, so that a dump or a load survives a failover or a pause of the cluster."""
 
 
 async def dump(
     call: Call,
     output: Annotated[Path | None, typer.Option("--output", "-o", help="file to write", show_default="stdout")] = None,
-    keyspace: Annotated[
-        list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")
-    ] = None,
+    keyspace: backup.Keyspaces = None,
     source: Annotated[
         str | None, typer.Option("--from", metavar="FOLDER", help="read a backup, not the cluster")
     ] = None,
@@ -66,7 +61,7 @@ async def dump(
             await write_dump(call, writer, contents, _scanned(db, [*contents.keyspaces]))
 
         if source is None:
-            await call.with_client(from_cluster, KNOBS)
+            await call.with_client(from_cluster, PATIENT)
         else:
             await _from_backup(call, writer, source, at, keyspace or [])
     rows, seconds = writer.rows, perf_counter() - started_s
@@ -114,8 +109,7 @@ async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | 
             reader = state(folder, chain)
             for _ in chain:
                 for row in rows_of(await in_thread(reader.__next__)):
-                    version = row.epoch, row.seq
-                    yield DumpRow(name, row.key, row.value or b"", version, row.expires_at)
+                    yield DumpRow(name, row.key, row.value or b"", (row.epoch, row.seq), row.expires_at)
 
     with backup.opened(location) as folder:
         manifest = await in_thread(lambda: folder.find(backup.moment(at)))
@@ -142,8 +136,7 @@ async def _contents(db: Client, names: list[str] | None) -> Contents:
         count = shards[name] if known.policy == "hash" else None
         keyspaces[name] = shaped(unshaped(known) | {"shards": count}, DumpedKeyspace)
     wanted = {shard.id for shard in map.shards if shard.keyspace in keyspaces}
-    stats = await db.stats()
-    estimate = sum(shard.keys or 0 for shard in stats.shards if shard.id in wanted)
+    estimate = sum(shard.keys or 0 for shard in (await db.stats()).shards if shard.id in wanted)
     return Contents(keyspaces, estimate or None)
 
 
@@ -152,8 +145,7 @@ async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
         # The keyspace's own level may be ONE, at which a replica can lack acknowledged writes.
         async for page in pages(db.call, SCAN, given(keyspace=name, consistency="quorum"), None, SCAN_LIMIT_MAX):
             for item in page["items"]:
-                expires_at = item.get("expires_at")
-                yield DumpRow(name, item["key"], item["value"], item["version"], expires_at)
+                yield DumpRow(name, item["key"], item["value"], item["version"], item.get("expires_at"))
 
 
 async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKeyspace], rename: str | None) -> None:
@@ -166,10 +158,9 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKe
             )
         keyspaces = dict(zip([rename], keyspaces.values(), strict=False))
     map = await db.map()
-    existing = map.keyspaces
     for name, settings in keyspaces.items():
         factor, level = settings.replication_factor, settings.consistency
-        if name not in existing:
+        if name not in map.keyspaces:
             await db.create_keyspace(
                 name,
                 policy=settings.policy,
@@ -180,7 +171,7 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKe
             )
             call.out.note(f"created keyspace {name}")
             continue
-        now, changes = unshaped(existing[name]), {"replication_factor": factor, "consistency": level}
+        now, changes = unshaped(map.keyspaces[name]), {"replication_factor": factor, "consistency": level}
         is_initial = name == "default" and now.items() >= unshaped(Keyspace().public()).items()
         if is_initial and now | changes != now and not [e async for e in db.scan(limit=1)]:
             with contextlib.suppress(Forbidden, PreconditionFailed):

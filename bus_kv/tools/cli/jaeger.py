@@ -10,7 +10,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from bus_kv.local.cluster import ClusterError
+from bus_kv.local.nats_program import docker_answers
 from bus_kv.local.processes import Child, Guard
+from bus_kv.tools.cli.command import in_thread
 
 HOST, PAGE_PORT, OTLP_PORT = "127.0.0.1", 16686, 4318
 ENDPOINT = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", f"http://{HOST}:{OTLP_PORT}/v1/traces")
@@ -41,20 +43,12 @@ async def running_jaeger(folder: Path) -> AsyncIterator[str]:
 
 
 async def _argv() -> list[str]:
-    program, docker = shutil.which("jaeger"), shutil.which("docker")
-    if program:
+    if program := shutil.which("jaeger"):
         return [program]
-    if docker and await _succeeds(docker, "info"):
+    if await in_thread(docker_answers):
         ports = [f"--publish={HOST}:{port}:{port}" for port in (PAGE_PORT, OTLP_PORT)]
-        return [docker, "run", "--rm", *ports, IMAGE]
+        return ["docker", "run", "--rm", *ports, IMAGE]
     raise ClusterError(f"Jaeger was not found: {_INSTALL_HINT}")
-
-
-async def _succeeds(*argv: str) -> bool:
-    process = await asyncio.create_subprocess_exec(
-        *argv, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL
-    )
-    return await process.wait() == 0
 
 
 async def _until_listening(child: Child) -> None:

@@ -18,9 +18,9 @@ import typer
 
 from bus_kv.client.client import Client
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
+from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import Consistency
-from bus_kv.tools.cli.dump import KNOBS, create_keyspaces
+from bus_kv.tools.cli.dump import create_keyspaces
 from bus_kv.tools.cli.load_bucket import BucketCopy, Destination, ExtraKeys
 from bus_kv.tools.cli.progress import load_bar
 from bus_kv.tools.load.bucket import Bucket
@@ -112,10 +112,9 @@ async def load(
             saved.remove()
         loader = _Loader(call, stream, kind, shape, skip_bad, saved, keyspace, level)
         try:
-            await call.with_client(loader.run, KNOBS)
+            await call.with_client(loader.run, PATIENT)
         except BadRow as error:
-            hint = "fix the row, or use --skip-bad"
-            raise CommandFailed("BAD_ROW", f"{source}: {error}; {hint}") from None
+            raise CommandFailed("BAD_ROW", f"{source}: {error}; fix the row, or use --skip-bad") from None
         except RowsError as error:
             raise CommandFailed("FILE", f"{source}: {error}") from None
         finally:
@@ -150,7 +149,7 @@ async def _load_bucket(
     stop_on_sigterm()
     async with Bucket(options, name) as bucket:
         copy = BucketCopy(call, bucket, follow, skip_bad, extra_keys, where)
-        await call.with_client(copy.run, KNOBS)
+        await call.with_client(copy.run, PATIENT)
     counts = {"rows": copy.rows, "deleted": copy.deleted, "bad": copy.bad}
     skipped = f", skipped {copy.bad:,} bad rows" if copy.bad else ""
     if skipped and not copy.rows:
@@ -219,8 +218,7 @@ class _Loader:
         if self.kind is FileFormat.JSONL and shape.is_plain:
             file = dump = await self._read(lambda: DumpReader(self.stream))
             if dump.contents is not None:
-                keyspaces = dump.contents.keyspaces
-                await create_keyspaces(self.call, db, keyspaces, self.keyspace)
+                await create_keyspaces(self.call, db, dump.contents.keyspaces, self.keyspace)
                 known = (await db.map()).keyspaces
                 self._at_quorum = {name for name in known if known[name].consistency == "one"}
         else:

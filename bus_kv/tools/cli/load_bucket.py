@@ -182,8 +182,7 @@ class BucketCopy:
     def _skip(self, key: bytes, error: BusKVError) -> None:
         problem = f"key {show(key)}: {error.message}"
         if not self.skip_bad:
-            hint = "change the entry, or use --skip-bad"
-            raise CommandFailed("BAD_ROW", f"bucket {self.bucket.name}: {problem}; {hint}")
+            raise CommandFailed("BAD_ROW", f"bucket {self.bucket.name}: {problem}; change the entry, or use --skip-bad")
         self.bad += 1
         self.call.out.warning(f"skipped {problem}")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -34,7 +34,7 @@ async def operations_list(call: Call) -> None:
     if not operations:
         call.out.line("no operations in progress")
     else:
-        rows = [[*map(_cell, operation.values())] for operation in operations]
+        rows = [[_bar(cell) if isinstance(cell, float) else cell for cell in row.values()] for row in operations]
         call.out.table([name.replace("_", " ") for name in operations[0]], rows)
 
 
@@ -115,10 +115,6 @@ async def explain_failover(
         call.out.line(f"{at_ms:>8,} ms  {step}")
     for line in aftermath(timeline):
         call.out.line(line)
-
-
-def _cell(value: Any) -> Any:
-    return _bar(value) if isinstance(value, float) else value
 
 
 def _bar(progress: float) -> str:

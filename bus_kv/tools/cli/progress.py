@@ -9,17 +9,16 @@ from collections.abc import Callable, Coroutine, Iterator
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from bus_kv.client.client import Client
 from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.messages.events import ClusterOperation
 from bus_kv.protocol.status import ClusterStats
+from bus_kv.tools.cli.command import Call
 
 if TYPE_CHECKING:
     from rich.progress import Progress
-
-    from bus_kv.client.client import Client
-    from bus_kv.tools.cli.command import Call
 
 T = TypeVar("T")
 

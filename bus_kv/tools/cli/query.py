@@ -76,8 +76,7 @@ async def sql(
     found = await call.with_client(lambda db: db.sql(text, keyspace=keyspace))
     if call.out.as_json:
         call.out.document({"columns": found.columns, "rows": found.rows})
-        return
-    if format is OutputFormat.CSV:
+    elif format is OutputFormat.CSV:
         write_csv(found)
     else:
         write_table(found)
@@ -169,7 +168,7 @@ async def oplog(
         return
     rows = await call.with_client(lambda db: _newest(db, query))
     call.out.document({"columns": COLUMNS, "rows": rows})
-    call.out.table([*SHOWN], map(shown, rows))
+    call.out.table(SHOWN, map(shown, rows))
 
 
 def literal(value: str | bytes | int | datetime) -> str:
@@ -338,7 +337,7 @@ async def txns_show(
         call.out.line(f"{name:12}  {'-' if cell is None else cell}")
     if operations:
         call.out.line()
-        call.out.table([*SHOWN], map(shown, operations))
+        call.out.table(SHOWN, map(shown, operations))
     if held:
         call.out.line()
         rows = [[row.time, row.shard, row.op, bytes_text(row.key)] for row in held]

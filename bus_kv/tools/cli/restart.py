@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 from collections.abc import Iterator
 from typing import Annotated, Literal
 
@@ -63,8 +62,8 @@ async def until_ready(call: Call, timeout_s: float, node: str | None = None, coo
                 good_rounds, reasons = 0 if found else good_rounds + 1, found or reasons
                 if good_rounds == ROUNDS_MIN:
                     break
-                if found and found != shown and not call.out.as_json:
-                    print(f"waiting: {'; '.join(shown := found)}", file=sys.stderr, flush=True)
+                if found and found != shown:
+                    call.out.note(f"waiting: {'; '.join(shown := found)}")
                 await asyncio.sleep(POLL_S)
             for text in _warnings(await db.map()) if node is None else ():
                 call.out.warning(text)
@@ -77,13 +76,10 @@ def _warnings(map: PublicMap) -> Iterator[str]:
     """Yield what stopping a node interrupts although all nodes are ready."""
     if lone := [f"{g.id} on {g.primary}" for g in map.groups if len(g.members) == 1]:
         yield f"while its only member is stopped, a group does not serve: {ids_text(lone)}"
-    groups = [g for g in map.groups if 1 < len(g.members) <= majority(g.replication_factor)]
-    if groups:
-        names = ids_text([group.id for group in groups])
-        yield f"while a member is stopped, these groups have no majority for QUORUM: {names}"
+    if small := [g.id for g in map.groups if 1 < len(g.members) <= majority(g.replication_factor)]:
+        yield f"while a member is stopped, these groups have no majority for QUORUM: {ids_text(small)}"
     if strict := [name for name, k in map.keyspaces.items() if k.consistency == "all"]:
-        names = ids_text(strict)
-        yield f"while a node is stopped, writes to these keyspaces get CONSISTENCY_NOT_MET: {names}"
+        yield f"while a node is stopped, writes to these keyspaces get CONSISTENCY_NOT_MET: {ids_text(strict)}"
 
 
 async def _reasons(db: Client, only: str | None, coordinators: int) -> list[str]:

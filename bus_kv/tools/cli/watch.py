@@ -226,13 +226,12 @@ class _StoredCursor:
     async def save(self, cursor: str | None, is_first: bool = False) -> bool:
         """Store the cursor. Return False during an outage. Raises CommandFailed if another publisher has begun."""
         db, key, value = self._db, self._keyspace, f"{self._id} {cursor}"
-        replaced = CommandFailed("REPLACED", f"another bus-kv publish {key} has begun and replaces this one")
         if is_first:
             return bool(await db.put(key, value, keyspace=CURSORS, consistency="quorum"))
         try:
             entry = await db.get(key, keyspace=CURSORS, consistency="quorum")
             if entry.found and not (entry.text or "").startswith(self._id):
-                raise replaced
+                raise CommandFailed("REPLACED", f"another bus-kv publish {key} has begun and replaces this one")
             await db.put(key, value, keyspace=CURSORS, consistency="quorum", if_version=entry.version)
         except BusKVError as error:
             if not (error.retriable or isinstance(error, PreconditionFailed)):
