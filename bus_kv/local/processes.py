@@ -79,6 +79,8 @@ class Guard:
         self._send(f"-{pid}\n")
 
     def _send(self, line: str) -> None:
+        if self._pipe < 0:
+            return  # after `stop`, the descriptor may belong to another file
         # Short writes to a pipe are atomic. The pipe is broken when the guard has exited.
         with contextlib.suppress(BrokenPipeError):
             os.write(self._pipe, line.encode())
@@ -88,6 +90,7 @@ class Guard:
         if self._process is None:
             return
         os.close(self._pipe)
+        self._pipe = -1
         async with asyncio.timeout(_STOP_DEADLINE_S):
             await self._process.wait()
         self._process = None
