@@ -1,17 +1,21 @@
 """Progress bars of commands that wait for a cluster operation."""
 
 import asyncio
+import re
 import sys
 from itertools import cycle
 from typing import Any
 
+import msgspec
 import pytest
 
 from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.messages.events import OperationKind
 from bus_kv.protocol.public_map import PublicGroup, PublicMap
 from bus_kv.protocol.status import ClusterStats, ReplicaStats
 from bus_kv.tools.cli import progress
 from bus_kv.tools.cli.command import Call
+from bus_kv.tools.cli.operations import operations_show
 from bus_kv.tools.cli.output import Output
 from tests.support.status import group_stats_of, map_of, node_of, stats_of
 
@@ -67,3 +71,10 @@ async def test_progress_does_not_go_backward_when_nodes_disagree() -> None:
     db: Any = Db(0.48, 0.01)
     reported = [(await progress.operations_of(db))[0].progress for _ in range(3)]
     assert reported == [0.48] * 3
+
+
+def test_the_examples_of_operations_show_have_ids_that_can_exist() -> None:
+    kinds = re.findall(r"operations show (\w+)-", str(operations_show.__doc__))
+    assert kinds
+    for kind in kinds:
+        msgspec.convert(kind, OperationKind)
