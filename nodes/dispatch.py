@@ -6,6 +6,7 @@ A malformed message is counted and then treated as lost.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import assert_never
 
@@ -14,23 +15,13 @@ from bus_kv.core.machine import Publish, Received
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
+from bus_kv.protocol.messages import replication
 from bus_kv.protocol.messages.base import FetchPiece, FromReplica, Message, Refused, Reply, decode, to_wire
 from bus_kv.protocol.messages.cut import Drain, Resume, Stop
 from bus_kv.protocol.messages.failover import Activate, Copies, Copy, ListCopies, Open, Remember, Remembered, Seal
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE
 from bus_kv.protocol.messages.inbox import TO_NODE, Hello, Present, ToNode
-from bus_kv.protocol.messages.replication import (
-    Ack,
-    AppendEntries,
-    Fetch,
-    Fetched,
-    Here,
-    Noted,
-    Notices,
-    ReadIndex,
-    RolledBack,
-    Superseded,
-)
+from bus_kv.protocol.messages.replication import Fetch, Fetched, Noted, Notices, RolledBack
 from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, CountKeys, FindMiddle, KeyCount, Middle
 from bus_kv.protocol.messages.snapshot import FetchChunk
 from bus_kv.protocol.messages.sql import SqlBegin, SqlEnd, SqlFetch, SqlFetchPage
@@ -52,120 +43,116 @@ from nodes.sql.query import SqlGateway
 from nodes.status.heartbeats import heartbeat_of
 
 
-class Control:
+@dataclass(slots=True)
+class Dispatcher:
     """Passes each message from a server to its handler. The message has its declared shape by then."""
 
-    def __init__(
-        self,
-        node: Context,
-        transport: Transport,
-        failover: Failover,
-        snapshots: Snapshots,
-        hand_overs: HandOvers,
-        sql: SqlGateway,
-        feeds: Feeds,
-        pauses: Pauses,
-    ) -> None:
-        self._node, self._transport, self._failover, self._snapshots = node, transport, failover, snapshots
-        self._hand_overs, self._sql, self._feeds, self._pauses = hand_overs, sql, feeds, pauses
+    node: Context
+    transport: Transport
+    failover: Failover
+    snapshots: Snapshots
+    hand_overs: HandOvers
+    sql: SqlGateway
+    feeds: Feeds
+    pauses: Pauses
 
     def on_message(self, message: Received) -> None:
         """Handle a message from this node's inbox."""
         if message.body in (HEARTBEAT_REQUEST, PROBE):
             if heartbeat := self.express(message):
-                self._node.add_effect(heartbeat)
+                self.node.add_effect(heartbeat)
             return
         try:
             self._dispatch(decode(message.body, TO_NODE), partial(self._reply, message))
         except MalformedRequest as error:
-            self._node.drop("node", error)
+            self.node.drop("node", error)
             self._reply(message, Refused(f"not understood: {error.message}"))
 
     def _dispatch(self, request: ToNode, reply: Callable[[Message], None]) -> None:  # noqa: C901
         match request:
             case Seal() | Open() | Activate():
-                self._node.check_epoch(request.record.epoch)
+                self.node.check_epoch(request.record.epoch)
             case FromReplica():
-                self._node.check_epoch(request.epoch)
+                self.node.check_epoch(request.epoch)
         match request:
             case Notices():
                 self._on_notices(request)
             case Seal():
-                self._failover.on_seal(request, reply)
+                self.failover.on_seal(request, reply)
             case Open():
-                self._failover.on_open(request, reply)
+                self.failover.on_open(request, reply)
             case Activate():
-                self._failover.on_active(request.record)
+                self.failover.on_active(request.record)
             case Fetch():
                 self._on_fetch(request, reply)
             case RolledBack():
                 self._on_rolled_back(request, reply)
             case FetchChunk():
-                self._snapshots.on_request(request, reply)
+                self.snapshots.on_request(request, reply)
             case FetchPiece():
-                reply(self._transport.piece(request))
+                reply(self.transport.piece(request))
             case ChangeRanges():
-                self._hand_overs.on_order(request, reply)
+                self.hand_overs.on_order(request, reply)
             case AwaitPart():
-                self._hand_overs.on_part_request(request, reply)
+                self.hand_overs.on_part_request(request, reply)
             case CountKeys():
                 self._on_count(request, reply)
             case FindMiddle():
                 self._on_middle(request, reply)
             case Drain():
-                self._pauses.on_drain(request, reply)
+                self.pauses.on_drain(request, reply)
             case Stop():
-                self._pauses.on_stop(request, reply)
+                self.pauses.on_stop(request, reply)
             case Resume():
-                self._pauses.on_resume(request, reply)
+                self.pauses.on_resume(request, reply)
             case ReadChanges():
-                self._feeds.on_read(request.read, reply)
+                self.feeds.on_read(request.read, reply)
             case AwaitChange():
-                self._feeds.on_wait(request.wait, reply)
+                self.feeds.on_wait(request.wait, reply)
             case SqlBegin():
-                self._sql.source.on_begin(request, reply)
+                self.sql.source.on_begin(request, reply)
             case SqlFetch():
-                self._sql.source.on_fetch(request, reply)
+                self.sql.source.on_fetch(request, reply)
             case SqlEnd():
-                self._sql.source.on_end(request)
+                self.sql.source.on_end(request)
             case SqlFetchPage():
-                self._sql.results.on_page(request, reply)
+                self.sql.results.on_page(request, reply)
             case Remember():
-                records = [group_to_document(replica.log.group) for replica in self._node.replicas.values()]
-                reply(Remembered(to_document(self._node.map), records))
+                records = [group_to_document(replica.log.group) for replica in self.node.replicas.values()]
+                reply(Remembered(to_document(self.node.map), records))
             case ListCopies():
-                logs = [r.log for r in self._node.replicas.values() if r.log.last[1] or r.log.base_seq]
+                logs = [r.log for r in self.node.replicas.values() if r.log.last[1] or r.log.base_seq]
                 reply(Copies([Copy(log.group.id, log.epoch, log.last, log.time_ms, log.is_whole) for log in logs]))
             case Hello():
-                if request.run != self._node.config.run:
-                    reply(Present(self._node.config.run))
+                if request.run != self.node.config.run:
+                    reply(Present(self.node.config.run))
             case _:
                 assert_never(request)
 
     def express(self, message: Received) -> Publish | None:
         """Return the reply to a probe. The driver sends it outside a turn, so a busy node does not appear dead."""
-        node, body = self._node, message.body
+        node, body = self.node, message.body
         if body not in (HEARTBEAT_REQUEST, PROBE) or not message.reply or not node.is_running:
             return None
         replicas = node.replicas.values() if body == HEARTBEAT_REQUEST else ()
         return Publish(message.reply, heartbeat_of(node, replicas).encode())
 
     def _reply(self, message: Received, reply: Message) -> None:
-        body = encode_cbor({"node": self._node.config.id, **to_wire(reply)})
-        self._node.reply(message, self._transport.fitting(body))
+        body = encode_cbor({"node": self.node.config.id, **to_wire(reply)})
+        self.node.reply(message, self.transport.fitting(body))
 
     # ---- replication ----
 
     def on_replicate(self, message: Received) -> None:
         """Pass a primary's entries or keepalive to the local replica."""
-        node = self._node
+        node = self.node
         if (replica := node.replicas.get(message.name)) is None:
             return
         if not replica.log.apply_ns:
             node.replicas.use(replica.id)
         node.replicas.dirty[replica.id] = replica
         try:
-            append = shaped(decode_cbor(message.body), AppendEntries)
+            append = shaped(decode_cbor(message.body), replication.AppendEntries)
             if append.epoch != replica.log.promised[0]:
                 node.check_epoch(append.epoch)
             replica.log.follower.on_append(append)
@@ -174,7 +161,7 @@ class Control:
 
     def _on_notices(self, notices: Notices) -> None:
         """Handle the one-way messages that another node's replicas sent in one turn."""
-        node, replicas = self._node, self._node.replicas
+        node, replicas = self.node, self.node.replicas
         for notice in notices.items:
             if (replica := replicas.get(notice.group)) is None:
                 continue
@@ -182,33 +169,33 @@ class Control:
                 replicas.use(notice.group)
             log, has_work = replica.log, True
             match notice:
-                case Ack():
+                case replication.Ack():
                     has_work = log.on_acknowledgement(notice)
-                case ReadIndex():
+                case replication.ReadIndex():
                     node.check_epoch(notice.epoch)
                     has_work = log.follower.on_read_index(notice)
-                case Here() if log.progress is not None:
+                case replication.Here() if log.progress is not None:
                     log.progress.request_keepalive()
-                case Superseded():
+                case replication.Superseded():
                     node.fetch_map()
             if has_work:
                 replicas.dirty[notice.group] = replica
 
     def _on_fetch(self, request: Fetch, reply: Reply[Fetched]) -> None:
         """Read log entries for a replica that is catching up."""
-        replica = self._node.replicas.try_use(request.group)
+        replica = self.node.replicas.try_use(request.group)
         attempt, after = (request.epoch, request.nonce), request.after
-        is_same_disk = request.incarnation == self._node.config.incarnation
+        is_same_disk = request.incarnation == self.node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
             reply(Refused("this replica is not in that epoch"))
             return
         replica.note_fetch()
-        query = LogRead(replica.id, after, self._node.sizes.entry)
-        self._node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
+        query = LogRead(replica.id, after, self.node.sizes.entry)
+        self.node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
 
     def _on_rolled_back(self, request: RolledBack, reply: Reply[Noted]) -> None:
         """Log the entries that a replica of the same epoch has discarded."""
-        replica = self._node.replicas.use_primary(request.group)
+        replica = self.node.replicas.use_primary(request.group)
         if replica is None or replica.log.promised != (request.epoch, request.nonce):
             reply(Refused(NOT_PRIMARY))
             return
@@ -218,7 +205,7 @@ class Control:
 
     def _on_count(self, request: CountKeys, reply: Reply[KeyCount]) -> None:
         """Count the keys of shards that are about to be deleted."""
-        replica = self._node.replicas.use_primary(request.group)
+        replica = self.node.replicas.use_primary(request.group)
         if replica is None:
             reply(Refused(NOT_PRIMARY))
             return
@@ -231,17 +218,15 @@ class Control:
     def _on_middle(self, request: FindMiddle, reply: Reply[Middle]) -> None:
         """Find the token that halves a shard's keys or its load."""
         start, end = request.start, request.end
-        replica = self._node.replicas.use_primary(request.group)
+        replica = self.node.replicas.use_primary(request.group)
         if replica is None or not replica.store.ranges.served.covers(start, end):
             reply(Refused("this replica does not serve the range"))
-            return
-        if request.by_load:
+        elif request.by_load:
             reply(Middle(replica.store.key_sample.middle(start, end)))
-            return
-        ranges = Ranges.of([(start, end)])
-        self._with_index(replica, ranges, lambda index: reply(Middle(index.middle(start, end))))
+        else:
+            self._with_index(replica, Ranges.of([(start, end)]), lambda index: reply(Middle(index.middle(start, end))))
 
     def _with_index(self, replica: Replica, ranges: Ranges, use: Callable[[Index], None]) -> None:
         """Call `use` when the index has these ranges. If that takes long, the coordinator asks again."""
-        store, deadline_ns = replica.store, self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
+        store, deadline_ns = replica.store, self.node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         store.indexer.when_indexed(ranges, deadline_ns, lambda: use(store.table.index()))

@@ -33,7 +33,7 @@ from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS, parse_request
 from bus_kv.protocol.watch import ChangesRequest
 from nodes.context import Component, Context, NodeConfig
-from nodes.dispatch import Control
+from nodes.dispatch import Dispatcher
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
 from nodes.gateway.uploads import Uploads
@@ -99,17 +99,17 @@ class NodeMachine(Context):
         self._hand_overs = HandOvers(self)
         self._watches = Watches(self, self.requests)
         pauses = Pauses(self)
-        self._control = Control(
-            self,
-            self.transport,
-            self.failover,
-            self.membership.snapshots,
-            self._hand_overs,
-            self.sql,
-            self._watches.feeds,
-            pauses,
+        self._dispatcher = Dispatcher(
+            node=self,
+            transport=self.transport,
+            failover=self.failover,
+            snapshots=self.membership.snapshots,
+            hand_overs=self._hand_overs,
+            sql=self.sql,
+            feeds=self._watches.feeds,
+            pauses=pauses,
         )
-        self.express = self._control.express
+        self.express = self._dispatcher.express
         self._components: list[Component] = [
             self._presence,
             self._map_reader,
@@ -191,11 +191,11 @@ class NodeMachine(Context):
             case "requests":
                 self.requests.on_node_message(message)
             case "replicate":
-                self._control.on_replicate(message)
+                self._dispatcher.on_replicate(message)
             case "verb":
                 self._on_verb(message)
             case "node":
-                self._control.on_message(message)
+                self._dispatcher.on_message(message)
             case "heartbeat":
                 self._on_event(message, decode_heartbeat, self._on_heartbeat)
             case "coordinator":

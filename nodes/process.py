@@ -121,20 +121,20 @@ class NodeProcess:
             )
         run = (self._log.next_run(self._clock.now_ns() // 1_000_000), secrets.token_hex(8))
         config = NodeConfig(
-            options.id,
-            self._log.incarnation,
-            run,
-            self._subjects,
-            self._bus.max_payload_bytes,
-            secrets.token_bytes(32),
-            bus_kv.__version__,
-            options.zone,
-            options.weight,
-            system_ms,
-            CpuMeter().read,
-            partial(usage, options.data),
-            lambda: self._bus.forbidden() or self._requests.forbidden(),
-            lambda: self._bus.is_connected and self._requests.is_connected,
+            id=options.id,
+            incarnation=self._log.incarnation,
+            run=run,
+            subjects=self._subjects,
+            max_payload_bytes=self._bus.max_payload_bytes,
+            secret=secrets.token_bytes(32),
+            version=bus_kv.__version__,
+            zone=options.zone,
+            weight=options.weight,
+            clock=system_ms,
+            cpu=CpuMeter().read,
+            usage=partial(usage, options.data),
+            forbidden=lambda: self._bus.forbidden() or self._requests.forbidden(),
+            is_connected=lambda: self._bus.is_connected and self._requests.is_connected,
         )
         self._machine = NodeMachine(config, options.knobs)
         self._restore()

@@ -10,18 +10,8 @@ from typing import NamedTuple, Protocol
 from bus_kv.core.machine import Effect, Responded, SendRequest
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.protocol.messages.base import (
-    FetchPiece,
-    Large,
-    NodeRequest,
-    Piece,
-    R,
-    Refused,
-    Reply,
-    decode,
-    encode,
-    replies_to,
-)
+from bus_kv.protocol.messages import base
+from bus_kv.protocol.messages.base import Large, NodeRequest, Piece, R, Refused, Reply
 from bus_kv.subjects import Subjects
 
 
@@ -89,7 +79,7 @@ class NodeCalls:
 
     def ask(self, node: str, request: NodeRequest[R], on_reply: Reply[R]) -> None:
         """Send a request that the caller repeats by itself. Without a reply, `on_reply` is not called."""
-        self.send(node, encode(request), partial(self._on_body, node, request, on_reply))
+        self.send(node, base.encode(request), partial(self._on_body, node, request, on_reply))
 
     def call(self, node: str, request: NodeRequest[R], on_done: Reply[R], timeout_ns: int) -> None:
         """Send a request, and call `on_done` exactly once: with the reply, or with NO_ANSWER after the timeout."""
@@ -109,7 +99,7 @@ class NodeCalls:
                 end(Refused("its reply is malformed"))
                 raise
 
-        self.send(node, encode(request), on_body)
+        self.send(node, base.encode(request), on_body)
 
     def give_up(self, node: str) -> None:
         """End the calls to a node now, because their timeouts are certain."""
@@ -139,7 +129,7 @@ class NodeCalls:
         if body is None:
             if self._on_unreachable is not None:
                 self._on_unreachable(node)
-        elif isinstance(reply := decode(body, replies_to(request.__class__)), Large):
+        elif isinstance(reply := base.decode(body, base.replies_to(request.__class__)), Large):
             self._fetch(reply, b"", partial(self._on_body, node, request, on_reply))
         else:
             on_reply(reply)
@@ -155,4 +145,4 @@ class NodeCalls:
             else:
                 self._fetch(large, body, on_body)
 
-        self.ask(large.node, FetchPiece(large.number, len(have)), on_piece)
+        self.ask(large.node, base.FetchPiece(large.number, len(have)), on_piece)

@@ -28,7 +28,7 @@ from bus_kv.errors import (
     UnknownVerb,
 )
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol import admin
+from bus_kv.protocol import admin, shard_map
 from bus_kv.protocol.admin_replies import SplitShards, StoreCheck
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
@@ -37,20 +37,7 @@ from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.public_map import CreatedKeyspace, DeletedKeyspace, DeletedShard, ServedGroup
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
-from bus_kv.protocol.shard_map import (
-    STAGED_PREFIX,
-    Group,
-    GroupState,
-    Keyspace,
-    NodeState,
-    Shard,
-    ShardMap,
-    ShardState,
-    majority,
-    public_group,
-    settings_of,
-    to_document,
-)
+from bus_kv.protocol.shard_map import GroupState, Keyspace, NodeState, Shard, ShardMap, settings_of
 from coordinator import lease
 from coordinator.admin import fields
 from coordinator.admin.cut import Cuts
@@ -221,7 +208,7 @@ class Admin:
             now = map.groups.get(group.id)
             if now is None or (now.move != (source, target.id) and now.member(target.id) is None):
                 return None
-            return {**unshaped(public_group(now)), "id": request.shard, "group": group.id}
+            return {**unshaped(shard_map.public_group(now)), "id": request.shard, "group": group.id}
 
         return check
 
@@ -333,10 +320,10 @@ class Admin:
 
         def check(map: ShardMap) -> Result | None:
             shard = map.shards[id]
-            return _served(id, shard.group, lambda _: shard.state is ShardState.OK, map)
+            return _served(id, shard.group, lambda _: shard.state is shard_map.ShardState.OK, map)
 
         def exists(map: ShardMap) -> bool:
-            return id in map.shards and map.shards[id].state is not ShardState.DELETED
+            return id in map.shards and map.shards[id].state is not shard_map.ShardState.DELETED
 
         created = _created(f"shard {id}", exists, check)
         return self._change("create_shard", id, partial(layout.with_shard, new), created)
@@ -398,15 +385,15 @@ class Admin:
         name, staging = request.keyspace, None
         if isinstance(request, admin.StageKeyspaceRequest):
             name, staging = request.name, staging_of(request, map, self._view.now_ms)
-        if request.keyspace.startswith(STAGED_PREFIX):
+        if request.keyspace.startswith(shard_map.STAGED_PREFIX):
             raise MalformedRequest(
-                f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name"
+                f"names that begin with {shard_map.STAGED_PREFIX} are reserved for restores: choose another name"
             )
         bounds = fields.bounds_between(request)
         default, nodes = map.keyspaces["default"], len(map.nodes)
         factor = default.replication_factor
         # A lowered floor is inherited only where the keyspace could not serve without it.
-        copies = default.min_copies if nodes < majority(factor) else None
+        copies = default.min_copies if nodes < shard_map.majority(factor) else None
         inherited = Keyspace(request.policy, factor, staging=staging, min_copies=copies)
         new = layout.NewKeyspace(fields.keyspace_settings(request, inherited, nodes), bounds, request.group)
 
@@ -417,7 +404,7 @@ class Admin:
                     f"keyspace {name!r} already exists with other settings or shards: choose another "
                     "name, or delete it first"
                 )
-            if any(shard.state is not ShardState.OK for shard in shards):
+            if any(shard.state is not shard_map.ShardState.OK for shard in shards):
                 return None
             return CreatedKeyspace(keyspace=name, **unshaped(keyspace.public()), shards=[shard.id for shard in shards])
 
@@ -439,7 +426,7 @@ class Admin:
 
     def _check_room(self, map: ShardMap) -> None:
         """Refuse a map that may not fit into one message. A tenth stays free, because failovers enlarge records."""
-        size = len(json.dumps(to_document(map), separators=(",", ":")))  # the stored encoding
+        size = len(json.dumps(shard_map.to_document(map), separators=(",", ":")))  # the stored encoding
         size -= len(',"state":"new","since":1') * len(map.changing)
         longest = max(map.nodes, key=len, default="")
         for id, group in map.groups.items():
@@ -569,7 +556,7 @@ def _split_at(whole: Shard, at: bytes, map: ShardMap) -> Result | None:
     left, new = map.shards.get(map.merged.get(whole.id, whole.id)), map.shard_at(whole.keyspace, at)
     if left is not None and new is not None and new.start == at:
         return SplitShards(*map.public_shards([left, new]))
-    if new is None or new.id != whole.id or new.state is ShardState.DELETED:
+    if new is None or new.id != whole.id or new.state is shard_map.ShardState.DELETED:
         raise PreconditionFailed(f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`")
     return None
 
@@ -614,10 +601,10 @@ def _set_factor(keyspace: str, factor: int) -> str:
     return f"`bus-kv config set replication_factor {factor} --keyspace {keyspace}`"
 
 
-def _served(asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap) -> Result | None:
+def _served(asked: str, id: str, as_wanted: Callable[[shard_map.Group], bool], map: ShardMap) -> Result | None:
     """Return the roles of a group once it is ACTIVE and satisfies `as_wanted`."""
     group = map.groups.get(id)
     if group is None or group.state is not GroupState.ACTIVE or not as_wanted(group):
         return None
-    public = public_group(group)
+    public = shard_map.public_group(group)
     return ServedGroup(asked, id, public.epoch, public.primary, public.members, public.learners)

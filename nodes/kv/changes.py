@@ -100,15 +100,15 @@ class Changes:
             store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
             return
         query = ChangesRead(
-            store.group,
-            tokens_of(read),
-            read.keys,
-            after,
-            _section_end(flushed, after),
-            read.limit,
-            store.sizes.page,
-            not read.keys_only,
-            read.details,
+            group=store.group,
+            ranges=tokens_of(read),
+            keys=read.keys,
+            after=after,
+            last=_section_end(flushed, after),
+            limit=read.limit,
+            bytes_max=store.sizes.page,
+            values=not read.keys_only,
+            details=read.details,
         )
         store.query_disk(query, on_rows)
 

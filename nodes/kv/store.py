@@ -419,20 +419,20 @@ class Store:
             self._apply_change(committed, change, entry)
         table, ranges = self.table, self.ranges
         committed.end = Mark(
-            entry.epoch,
-            entry.last,
-            entry.time_ms,
-            table.keys,
-            table.data_bytes,
-            tuple(lineage),
-            ranges.committed,
-            ranges.committed_version,
-            self._created,
-            self.locks.encoded,
-            self._set_back,
-            ranges.handed,
-            self.inherited,
-            self._origins,
+            epoch=entry.epoch,
+            last=entry.last,
+            time_ms=entry.time_ms,
+            keys=table.keys,
+            data_bytes=table.data_bytes,
+            lineage=tuple(lineage),
+            ranges=ranges.committed,
+            ranges_version=ranges.committed_version,
+            created=self._created,
+            held=self.locks.encoded,
+            set_back=self._set_back,
+            handed=ranges.handed,
+            inherited=self.inherited,
+            origins=self._origins,
         )
         self.flusher.add(committed, self._clock())
 

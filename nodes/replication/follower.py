@@ -16,23 +16,9 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.messages import replication
 from bus_kv.protocol.messages.base import Refused, Reply, bind
-from bus_kv.protocol.messages.replication import (
-    Ack,
-    AppendEntries,
-    Elsewhere,
-    Entries,
-    Fetch,
-    Fetched,
-    FromPrimary,
-    Here,
-    Noted,
-    ReadIndex,
-    RollbackEvent,
-    RolledBack,
-    Superseded,
-    Trimmed,
-)
+from bus_kv.protocol.messages.replication import Ack, AppendEntries, Fetched, FromPrimary, Noted, ReadIndex
 from bus_kv.protocol.shard_map import Member
 from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, LocalLog, Position, Status
 
@@ -90,7 +76,7 @@ class Follower:
         assert group.primary != log.node
         is_named = log.own in (*group.members, *group.learners)
         if is_named and log.status in (Status.NO_ROLE, Status.PROMISED):
-            log.environment.send(group.primary, Here(group.id))
+            log.environment.send(group.primary, replication.Here(group.id))
 
     def on_append(self, message: AppendEntries) -> None:
         """Handle the primary's entries or keepalive. Raises MalformedRequest."""
@@ -133,7 +119,7 @@ class Follower:
             return False  # this log predates the group: see `Group.begun`
         if attempt != log.promised:
             if not log.may_promise(*attempt):
-                log.environment.send(primary, Superseded(log.group.id, log.promised))
+                log.environment.send(primary, replication.Superseded(log.group.id, log.promised))
                 return False
             self._promise(*attempt)  # the seal may not have reached this replica; promising is always safe
         if log.status in LEADING:
@@ -300,7 +286,7 @@ class CatchUp:
             self._request_number += 1
         self._asked = fetch, after
         self.retry_ns = log.now_ns + log.knobs.pull_retry_ms * MILLISECOND_NS
-        request = Fetch(log.group.id, *log.promised, fetch.source.incarnation, after)
+        request = replication.Fetch(log.group.id, *log.promised, fetch.source.incarnation, after)
         log.environment.request(fetch.source.node, request, bind(self._on_reply, self._request_number, after))
 
     def _on_reply(self, number: int, after: Position, reply: Fetched | Refused) -> None:
@@ -309,13 +295,13 @@ class CatchUp:
         if number != self._request_number or fetch is None:
             return
         self._asked = None
-        if isinstance(reply, Trimmed):
+        if isinstance(reply, replication.Trimmed):
             self._fail(fetch)
-        elif isinstance(reply, Elsewhere):
+        elif isinstance(reply, replication.Elsewhere):
             earlier = log.tail.at_or_before(reply.have)
             if earlier != after:
                 self._request(fetch, earlier)
-        elif isinstance(reply, Entries):
+        elif isinstance(reply, replication.Entries):
             end = self._append(after, reply.entries)
             has_all = end is None or end >= reply.last
             if has_all if fetch.goal is None else log.last >= fetch.goal:
@@ -354,12 +340,12 @@ def reply_to_fetch(
     start = decode_entry(entries[0].body).previous if entries else after
     nearest = page.nearest or start
     if nearest == after:
-        reply(Entries([entry.body for entry in entries], log.last))
+        reply(replication.Entries([entry.body for entry in entries], log.last))
         return
     if nearest[0] <= after[0] and nearest[1] <= after[1]:  # the logs diverge before `after`
-        reply(Elsewhere(nearest))
+        reply(replication.Elsewhere(nearest))
         return
-    reply(Trimmed())
+    reply(replication.Trimmed())
 
 
 class Discarded:
@@ -401,7 +387,7 @@ class Discarded:
         log, bodies = self._log, [row.body for _, row in rows]
         self.is_due = bool(rows)
         if replaced := [*takewhile(lambda b: decode_entry(b).first <= log.applied_seq, bodies)]:
-            report = RolledBack(log.group.id, *log.promised, replaced)
+            report = replication.RolledBack(log.group.id, *log.promised, replaced)
             on_reply = bind(self._on_reply, number, rows[len(replaced) - 1][0], replaced)
             log.environment.request(self._primary(), report, on_reply)
 
@@ -411,7 +397,7 @@ class Discarded:
         log = self._log
         lost = [decode_entry(bodies[i]) for i in reply.lost if i < len(bodies)]
         if versions := [(e.epoch, seq) for e in lost for seq in range(e.first, e.last + 1)]:
-            event = RollbackEvent(
+            event = replication.RollbackEvent(
                 log.group.id, "rolled_back", log.node, log.epoch, versions[:VERSIONS_MAX], len(versions)
             )
             log.environment.announce(event)

@@ -141,15 +141,15 @@ class SqlGateway:
             self._finish(query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}"))
             return
         sql = Sql(
-            request.query,
-            query.codec.value,
-            request.is_arrow,
-            f"{node.config.id}.{self._new_secret()}",
-            node.sizes.entry,
-            knobs.sql_rows_max,
-            knobs.sql_result_mb << 20,
-            knobs.sql_timeout_ms,
-            self._spent_ms(query),
+            query=request.query,
+            codec=query.codec.value,
+            is_arrow=request.is_arrow,
+            cursor=f"{node.config.id}.{self._new_secret()}",
+            page_bytes=node.sizes.entry,
+            rows_max=knobs.sql_rows_max,
+            bytes_max=knobs.sql_result_mb << 20,
+            timeout_ms=knobs.sql_timeout_ms,
+            spent_ms=self._spent_ms(query),
         )
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
         node.query_disk(sql, lambda pages: self._on_ended(attempt, pages))

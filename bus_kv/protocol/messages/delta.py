@@ -7,19 +7,11 @@ from typing import Any, TypeVar
 from msgspec import Struct
 
 from bus_kv.errors import MalformedRequest
+from bus_kv.protocol import shard_map
 from bus_kv.protocol.codec import Count, Id, Position, Text, decode_body, shaped
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.settings import Settings
-from bus_kv.protocol.shard_map import (
-    DeletedRange,
-    Group,
-    Keyspace,
-    Node,
-    Shard,
-    ShardMap,
-    checked_map,
-    shard_from_public,
-)
+from bus_kv.protocol.shard_map import DeletedRange, Group, Keyspace, Node, Shard, ShardMap
 
 T = TypeVar("T")
 
@@ -58,7 +50,7 @@ def decode_delta(body: bytes) -> MapDelta:
             for role in ("members", "learners"):
                 group[role] = [{"node": node, "incarnation": disks[node]} for node in group[role]]
         fields["groups"] = [*map(checked_group, shaped(fields["groups"], list))]
-        fields["shards"] = [*map(shard_from_public, shaped(fields["shards"], list[dict[str, Any]]))]
+        fields["shards"] = [*map(shard_map.shard_from_public, shaped(fields["shards"], list[dict[str, Any]]))]
     except (KeyError, TypeError, ValueError) as error:
         raise MalformedRequest(f"invalid shard or group record: {error!r}") from None
     return shaped(fields, MapDelta)
@@ -72,22 +64,22 @@ def apply_delta(old: ShardMap, change: MapDelta) -> ShardMap | None:
     if change.previous != old.map_version or old.writer not in ("", before):
         return None
     new = ShardMap(
-        change.map_version,
-        change.last_epoch,
-        writer,
-        _updated(old.keyspaces, change.keyspaces, change.removed_keyspaces),
-        _updated(old.groups, {g.id: g for g in change.groups}, change.removed_groups),
-        _updated(old.shards, {s.id: s for s in change.shards}, change.removed),
-        _updated(old.nodes, {n.id: n for n in change.nodes}, change.removed_nodes),
-        change.settings,
-        change.lost_epochs,
-        old.merged if change.merged is None else change.merged,
-        old.was if change.was is None else tuple(change.was),
-        change.format,
-        change.cluster,
+        map_version=change.map_version,
+        last_epoch=change.last_epoch,
+        writer=writer,
+        keyspaces=_updated(old.keyspaces, change.keyspaces, change.removed_keyspaces),
+        groups=_updated(old.groups, {g.id: g for g in change.groups}, change.removed_groups),
+        shards=_updated(old.shards, {s.id: s for s in change.shards}, change.removed),
+        nodes=_updated(old.nodes, {n.id: n for n in change.nodes}, change.removed_nodes),
+        settings=change.settings,
+        lost_epochs=change.lost_epochs,
+        merged=old.merged if change.merged is None else change.merged,
+        was=old.was if change.was is None else tuple(change.was),
+        format=change.format,
+        cluster=change.cluster,
     )
     try:
-        return checked_map(new)
+        return shard_map.checked_map(new)
     except ValueError:
         return None
 

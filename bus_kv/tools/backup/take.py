@@ -225,16 +225,16 @@ class Backup:
             previous, base, old = self._previous.id, stream.continues.base, stream.continues.chain
             chain = Chain(old.backups + 1, old.full_bytes, old.change_bytes + size)
         return Saved(
-            at_cut.policy,
-            at_cut.replication_factor,
-            at_cut.consistency,
-            at_cut.shards,
-            at_cut.split_at,
-            at_cut.cursor,
-            stream.files,
-            previous,
-            base,
-            chain,
+            policy=at_cut.policy,
+            replication_factor=at_cut.replication_factor,
+            consistency=at_cut.consistency,
+            shards=at_cut.shards,
+            split_at=at_cut.split_at,
+            cursor=at_cut.cursor,
+            files=stream.files,
+            previous=previous,
+            base=base,
+            chain=chain,
         )
 
 
