@@ -119,10 +119,14 @@ class PendingCall(Retried):
             fields = decode_cbor(self.slices)
         if "code" in fields:
             return from_body(fields)
-        if "results" in fields:  # a refusal says nothing about an earlier attempt without a reply (C5)
-            results = fields["results"]
-            fields["results"] = [self.final_error(from_body(r)).to_body() if "code" in r else r for r in results]
+        if "results" in fields:
+            fields["results"] = [_final_result(self, result) for result in fields["results"]]
         return fields
+
+
+def _final_result(call: PendingCall, result: dict[str, object]) -> Mapping[str, object]:
+    """Return one result of a batch. A refusal says nothing about an earlier attempt without a reply (C5)."""
+    return call.final_error(from_body(result)).to_body() if "code" in result else result
 
 
 def _timeouts_ns(verb: Verb, knobs: Knobs) -> tuple[int, int]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.protocol.messages.watch import KeyChanges
 from nodes.groups import changes as feeds
 from nodes.kv import changes, store
 from nodes.kv.recent import Chunk, Recent
@@ -41,9 +42,10 @@ def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
 
     def read_values(replica: Any, read: Any, tokens: Any, deadline_ns: int, respond: Any) -> None:
         def early(page: Any) -> None:
-            if isinstance(page, dict):
-                done = page["segments"][0]
-                page["segments"][0] = done._replace(point=(done.point[0], done.point[1] - 1, done.point[2]))
+            if isinstance(page, KeyChanges):
+                done = page.segments[0]
+                assert done.point is not None
+                page.segments[0] = done._replace(point=(done.point[0], done.point[1] - 1, done.point[2]))
             respond(page)
 
         honest(replica, read, tokens, deadline_ns, early)

@@ -13,7 +13,8 @@ from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S
 
 pytestmark = pytest.mark.slow
-PATIENT = Knobs(client_timeout_s=DEADLINE_S)
+SQL_TIMEOUT_MS = 60_000
+PATIENT = Knobs(client_timeout_s=DEADLINE_S, sql_timeout_ms=SQL_TIMEOUT_MS)
 
 
 async def test_a_full_index_refuses_only_new_keys_until_some_are_deleted(nats_url: str, tmp_path: Path) -> None:
@@ -44,8 +45,9 @@ async def test_a_full_index_refuses_only_new_keys_until_some_are_deleted(nats_ur
 
 
 async def test_values_of_a_megabyte_survive_checkpoints_and_a_crash(nats_url: str, tmp_path: Path) -> None:
+    knobs: dict = {"duckdb_memory_mb": 64, "checkpoint_interval_s": 1, "cache_bytes": 1}
     async with (
-        cluster_on(nats_url, tmp_path, nodes=1, duckdb_memory_mb=64, checkpoint_interval_s=1, cache_bytes=1) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=1, sql_timeout_ms=SQL_TIMEOUT_MS, **knobs) as cluster,
         bus_kv.connect(nats_url, root=cluster.root, knobs=PATIENT) as db,
     ):
         digests = {}
