@@ -18,9 +18,10 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import replication
 from bus_kv.protocol.messages.base import FetchPiece, FromReplica, Message, Refused, Reply, decode, to_wire
 from bus_kv.protocol.messages.cut import Drain, Resume, Stop
-from bus_kv.protocol.messages.failover import Activate, Copies, Copy, ListCopies, Open, Remember, Remembered, Seal
+from bus_kv.protocol.messages.failover import Activate, Open, Seal
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE
 from bus_kv.protocol.messages.inbox import TO_NODE, Hello, Present, ToNode
+from bus_kv.protocol.messages.recovery import Copies, Copy, ListCopies, Remember, Remembered
 from bus_kv.protocol.messages.replication import Fetch, Fetched, Noted, Notices, RolledBack
 from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, CountKeys, FindMiddle, KeyCount, Middle
 from bus_kv.protocol.messages.snapshot import FetchChunk

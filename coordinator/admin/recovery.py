@@ -30,7 +30,7 @@ from bus_kv.protocol.admin_replies import (
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages.base import Ask, Refused, bind, checked_group
-from bus_kv.protocol.messages.failover import Copies, ListCopies, Remember, Remembered
+from bus_kv.protocol.messages.recovery import Copies, ListCopies, Remember, Remembered
 from bus_kv.protocol.ranges import PREFIX_BYTES, HandOver, Ranges, keyspace_in, token_range
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, from_document
 from coordinator.context import CoordinatorContext

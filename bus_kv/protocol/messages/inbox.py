@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from bus_kv.protocol.messages import cut, failover, replication, shards, snapshot, sql, watch
+from bus_kv.protocol.messages import cut, failover, recovery, replication, shards, snapshot, sql, watch
 from bus_kv.protocol.messages.base import FetchPiece, Message, NodeRequest, by_tag
 from bus_kv.protocol.messages.heartbeat import Run
 
@@ -25,8 +25,8 @@ ToNode: TypeAlias = (
     | failover.Seal
     | failover.Open
     | failover.Activate
-    | failover.Remember
-    | failover.ListCopies
+    | recovery.Remember
+    | recovery.ListCopies
     | replication.Notices
     | replication.Fetch
     | replication.RolledBack
