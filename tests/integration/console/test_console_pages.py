@@ -435,14 +435,14 @@ async def test_hostile_bounds_are_text_in_the_shards_and_in_a_plan(page: Page, d
 
 
 async def test_a_forged_failover_event_is_shown_as_text(page: Page, cluster: Cluster):
-    names = dict.fromkeys(["group", "old_primary", "new_primary", "cause", "choice"], MARKUP)
+    names = dict.fromkeys(["group", "cause", "choice"], MARKUP) | {"old_primary": "n1", "new_primary": "n2"}
     event = names | {"ended_epoch": 1, "state": "completed", "times_ms": {"recovering": 1}}
     await expect(page.locator(".node")).to_have_count(3)
     malformed: list[Any] = [{"state": []}, event | {"times_ms": {"sealed": 1e300}, "group": "g"}]
     for forged in (*malformed, event):
         subject = f"{cluster.root}.event.failover.g1"
         await cluster.bus.client.publish(subject, json.dumps(forged).encode())
-    await expect(page.locator(".takeover", has_text=f"group {MARKUP}")).to_contain_text(f"Chose {MARKUP}")
+    await expect(page.locator(".takeover", has_text=f"group {MARKUP}")).to_contain_text(f"Chose n2: {MARKUP}")
 
 
 async def test_hostile_cells_and_column_names_are_text_in_the_table_and_the_plot(page: Page):

@@ -12,6 +12,7 @@ from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol.batch import (
     DELETE,
     EXPIRE,
+    FOUND,
     GET,
     PUT,
     Batch,
@@ -233,11 +234,12 @@ def test_arbitrary_columns_are_valid_or_malformed(batch: Batch, junk: dict[str, 
 def test_a_reply_round_trips(outcomes: bytes, first: int | None, with_read: bool, data: st.DataObject) -> None:
     count = len(outcomes)
     numbers = st.lists(st.integers(0, 2**40), min_size=count, max_size=count)
+    values = st.lists(st.binary() | st.none(), min_size=count, max_size=count)
     reply = BatchReply(
         outcomes,
         data.draw(st.integers(0, 9) | numbers),
         data.draw(numbers) if first is None else first,
-        data.draw(st.none() | st.lists(st.binary() | st.none(), min_size=count, max_size=count)),
+        data.draw(values if FOUND in outcomes else st.none() | values),
         {0: 5},
         {count - 1: {"code": "CONFLICT"}},
         (1, 2, 3) if with_read else None,
