@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import accumulate, repeat
 from typing import Any, Self
 
@@ -33,6 +34,7 @@ from bus_kv.client.arguments import (
 )
 from bus_kv.client.calls import PendingCall
 from bus_kv.client.keyspace_session import KeyspaceSession
+from bus_kv.client.queries import SqlParameters
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
@@ -78,6 +80,7 @@ RESTART_PAUSE_S = 0.01
 def connect(
     servers: str | Sequence[str] | None = None,
     *,
+    name: str | None = None,
     root: str | None = None,
     options: ConnectOptions | None = None,
     knobs: Knobs | None = None,
@@ -92,6 +95,9 @@ def connect(
     and inbox_prefix. Defaults come from the `BUS_KV_*` environment variables. `client_id` must never be reused; the
     default is random. For `load_balance`, see `Client.set_load_balance_strategy`.
 
+    History, the oplog and the console show `name` with this client's writes, as in `checkout@11633c112452ce55`. It has
+    1 to 31 letters, digits, `_`, `.` and `-`. Any number of clients may have the same name, and nothing verifies it.
+
     A user with the rights of one keyspace passes the `inbox_prefix` that `bus-kv permissions --keyspace` prints. The
     prefix names the keyspace. Calls for any other keyspace raise Forbidden.
 
@@ -105,6 +111,14 @@ def connect(
     elif servers or root or connection:
         names = ", ".join(connection) or "servers and root"
         raise TypeError(f"`options` already specifies the connection: leave out {names}")
+    if name is not None:
+        if client_id is not None:
+            raise TypeError("give `name` or `client_id`, not both: an id of the form <name>@<32 hex digits> has a name")
+        check_kind("name", name, str)
+        client_id = f"{name}@{secrets.token_hex(16)}"
+        if not b.shown_name(client_id):
+            raise MalformedRequest(f"name must have 1 to 31 letters, digits, _, . and -, not {name!r}")
+        options = replace(options, name=options.name or name)
     return Client(options, knobs or Knobs(), client_id or secrets.token_hex(16), load_balance)
 
 
@@ -523,17 +537,22 @@ class Client(Administration):
             raise ValueError("timeout_s must be a number of seconds, or None")
         return Watch(self.call, self._known_map, fields, since, timeout_s)
 
-    async def sql(self, query: str, *, keyspace: str | None = None) -> Rows:
+    async def sql(self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None) -> Rows:
         """Run a SELECT over the whole cluster, or over one keyspace, and return all rows.
+
+        `parameters` is a list for `?` or `$1`, or a dict for `$name`. A value is None, a bool, int, float, str, bytes,
+        datetime (UTC if naive), date, Decimal or UUID, or a list of these for `IN ?`. Compare `key` and `value` with
+        bytes, and `key_text` and `value_text` with str.
 
         docs/reference/sql.md lists views and limits. Raises SqlRefused or SqlFailed.
         """
-        replies = await queries.sql_pages(self._call_live_node, query, keyspace)
+        replies = await queries.sql_pages(self._call_live_node, query, parameters, keyspace)
         return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
 
-    async def sql_arrow(self, query: str, *, keyspace: str | None = None) -> Any:
+    async def sql_arrow(self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None) -> Any:
         """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
-        return queries.arrow_table(await queries.sql_pages(self._call_live_node, query, keyspace, format="arrow"))
+        pages = await queries.sql_pages(self._call_live_node, query, parameters, keyspace, format="arrow")
+        return queries.arrow_table(pages)
 
     # ---- batches and transactions ----
 
@@ -779,7 +798,7 @@ class Client(Administration):
                 log.error("the client failed and starts a new session: %r", error)
                 log.debug("traceback of the failure", exc_info=True)
                 self._fail_calls(f"the client failed, send it again: {error!r}")
-                self._session = self._session.successor(secrets.token_hex(16))
+                self._session = self._session.successor(b.shown_name(self._id) + secrets.token_hex(16))
                 self._driver.replace(self._session)
                 await asyncio.sleep(RESTART_PAUSE_S)
 

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
 from typing import Any, Generic, TypeAlias, TypeVar
+from uuid import UUID
 
 from bus_kv.client.arguments import Text, as_bytes, check_kind, check_scope
 from bus_kv.client.results import Receipt
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, OutcomeUnknown, SqlFailed
 from bus_kv.protocol import replies
 from bus_kv.protocol.requests import given
+from bus_kv.protocol.sql import Parameters, parse_parameters
 from bus_kv.protocol.verbs import OPERATIONS
 
 SendVerb: TypeAlias = Callable[..., Awaitable[Any]]
 """`Client.call`, or a function like it."""
+SqlParameters: TypeAlias = Sequence[object] | Mapping[str, object]
 Answer = TypeVar("Answer")
 Paged = TypeVar("Paged", replies.ScanReply, replies.HistoryReply)
 
@@ -82,7 +87,7 @@ def range_fields(
 
 
 async def sql_pages(
-    call: SendVerb, query: str, keyspace: str | None, format: str | None = None
+    call: SendVerb, query: str, parameters: SqlParameters, keyspace: str | None, format: str | None = None
 ) -> list[replies.SqlReply]:
     """Run a query and return all replies. They always come from one run."""
     check_kind("query", query, str)
@@ -90,9 +95,11 @@ async def sql_pages(
         raise MalformedRequest("the query is empty")
     if keyspace is not None:
         check_scope(keyspace, None)
+    # Release 0.2.0 does not know the field, so it is sent only if needed.
+    fields = given(query=query, parameters=_as_parameters(parameters) or None, keyspace=keyspace, format=format)
     runs = 0
     while True:
-        pages, runs = [await SQL.send(call, given(query=query, keyspace=keyspace, format=format))], runs + 1
+        pages, runs = [await SQL.send(call, fields)], runs + 1
         try:
             while cursor := pages[-1].get("cursor"):
                 pages.append(await SQL.send(call, given(cursor=cursor, keyspace=keyspace)))
@@ -101,6 +108,26 @@ async def sql_pages(
                 raise
         else:
             return pages
+
+
+def _as_parameters(parameters: SqlParameters) -> Parameters:
+    if isinstance(parameters, Mapping):
+        return parse_parameters({name: _on_the_wire(value) for name, value in parameters.items()})
+    if not isinstance(parameters, list | tuple):
+        raise TypeError(f"parameters must be a list, tuple or dict, not {type(parameters).__name__}")
+    return parse_parameters([*map(_on_the_wire, parameters)])
+
+
+def _on_the_wire(value: object) -> object:
+    """Turn the types that the wire lacks into text, which DuckDB casts to the type that the query needs."""
+    match value:
+        case list() | tuple() | set() | frozenset():
+            return [*map(_on_the_wire, value)]
+        case datetime() if value.tzinfo:
+            return str(value.astimezone(UTC).replace(tzinfo=None))
+        case date() | Decimal() | UUID():
+            return str(value)
+    return value
 
 
 def arrow_table(pages: list[replies.SqlReply]) -> Any:

@@ -15,7 +15,7 @@ from msgspec import Struct
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.messages.snapshot import ChunkCursor
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
-from bus_kv.protocol.sql import Scan
+from bus_kv.protocol.sql import Parameters, Scan
 
 if TYPE_CHECKING:
     from bus_kv.protocol.imports import Import
@@ -445,6 +445,7 @@ class Sql(DiskQuery[list[bytes]]):
     timeout_ms: int
     spent_ms: int = 0
     """The part of the timeout that earlier attempts have used."""
+    parameters: Parameters = field(default_factory=list)
 
 
 @dataclass(slots=True)

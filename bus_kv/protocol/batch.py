@@ -10,6 +10,7 @@ A gateway gathers the writes of many clients into one batch, which then has a co
 
 from __future__ import annotations
 
+import re
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -305,10 +306,19 @@ def digests(batch: Batch) -> bytes:
     return sums.tobytes()
 
 
+_NAMED_CLIENT = re.compile(r"([A-Za-z0-9_.-]{1,31}@)[0-9a-f]{32}\Z")
+"""A client id with a public name. Its rest has room for 128 random bits, so the name does not help to guess it."""
+
+
+def shown_name(client: str) -> str:
+    """Return the public start of a client id, such as "checkout@", or "" if it has no name."""
+    return match[1] if (match := _NAMED_CLIENT.match(client)) else ""
+
+
 @lru_cache(maxsize=4096)
 def shown_client(client: str) -> str | None:
-    """Return the hash that history and the operation log show for a client. The id would expose its requests."""
-    return blake2b(client.encode(), digest_size=8).hexdigest() if client else None
+    """Return the name and hash that history and the oplog show for a client. The id would expose its requests."""
+    return shown_name(client) + blake2b(client.encode(), digest_size=8).hexdigest() if client else None
 
 
 def select_traces(traces: Traces, positions: Sequence[int]) -> Traces:

@@ -5,7 +5,7 @@ The decoders refuse trailing bytes, CBOR's tags and duplicate names, JSON's NaN 
 nesting. If a name appears twice in JSON, the last one counts.
 
 Inside the program a byte field is always `bytes`. In JSON it is UTF-8 text, or base64 under `<name>_b64`. In CBOR it
-is a byte string or text.
+is a byte string or text. The names in the `parameters` of an SQL query are the user's, so `key` is no byte field there.
 """
 
 from __future__ import annotations
@@ -51,7 +51,11 @@ def codec_of(body: bytes) -> Codec:
 def decode_body(body: bytes) -> tuple[Codec, dict[str, Any]]:
     """Decode a request or reply; byte fields become `bytes` at every level. Raises MalformedRequest."""
     if codec_of(body) is Codec.CBOR:
-        return Codec.CBOR, _text_to_bytes(decode_cbor(body))
+        fields = decode_cbor(body)
+        converted = _text_to_bytes(fields)
+        if "parameters" in fields:
+            converted["parameters"] = fields["parameters"]
+        return Codec.CBOR, converted
     if body and body.lstrip(b" \t\r\n")[:1] != b"{":
         raise MalformedRequest("the body is neither a JSON object nor a CBOR map")
     try:
@@ -154,7 +158,7 @@ def _from_json(value: Any, depth: int) -> Any:
                 raise MalformedRequest(f"{name} is not base64 text") from None
         elif name in BYTE_FIELDS and isinstance(item, str):
             item = item.encode()
-        elif isinstance(item, list | dict):
+        elif isinstance(item, list | dict) and (name != "parameters" or depth < _DEPTH_MAX):
             item = _from_json(item, depth - 1)
         if name in result:
             raise MalformedRequest(f"{name} and {name}_b64 are both given")

@@ -12,6 +12,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import position_of
+from bus_kv.protocol.sql import Parameters
 from bus_kv.protocol.watch import ChangesRequest
 
 RequestId: TypeAlias = tuple[str, int]
@@ -138,6 +139,7 @@ class SqlRequest:
     cursor: str = ""
     """Set if the request continues a result. The query is then ignored."""
     is_arrow: bool = False
+    parameters: Parameters = field(default_factory=list)
     verb: str = field(default="sql", init=False)
 
 
@@ -211,6 +213,7 @@ class Body(TypedDict, total=False):
     details: bool
     wait_ms: int
     query: str
+    parameters: Parameters | None
     format: str | None
 
 

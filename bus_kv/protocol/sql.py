@@ -1,7 +1,9 @@
-"""The columns of the views that SQL queries read, and the description of a scan (nodes/sql/DESIGN.md)."""
+"""The views and parameters of SQL queries, and the description of a scan (nodes/sql/DESIGN.md)."""
 
 from __future__ import annotations
 
+from base64 import b64decode
+from contextlib import suppress
 from itertools import pairwise
 from typing import Annotated, Any, Literal, TypeAlias, TypedDict
 
@@ -93,6 +95,11 @@ CLUSTER_VIEWS = {
 }
 """The views that describe the cluster, with the type of each column."""
 
+Scalar: TypeAlias = bool | int | float | str | bytes | None
+Parameter: TypeAlias = Scalar | list[Scalar]
+Parameters: TypeAlias = list[Parameter] | dict[str, Parameter]
+"""The values of a query's `?` or `$1` in order, or of its `$name` by name."""
+
 SCANS_MAX = 16
 """Unfinished scans that a query keeps. A query reads one view at a time, but abandons a scan at a LIMIT."""
 
@@ -112,6 +119,32 @@ class Scan(TypedDict):
     """Group -> its `ShardBounds` to read, in ascending order."""
     visible: list[Id] | None
     """For a query in one keyspace: all shards of that keyspace. Rows name no other shard, and no foreign key."""
+
+
+def parse_parameters(given: object) -> Parameters:
+    """Parse the field `parameters` of a request. Raises MalformedRequest."""
+    if type(given) is list:
+        return [_parameter(value, str(number)) for number, value in enumerate(given, 1)]
+    if type(given) is dict and all(type(name) is str for name in given):
+        return {name: _parameter(value, name) for name, value in given.items()}
+    raise MalformedRequest("parameters of sql must be a list, or a map of names")
+
+
+def _parameter(value: object, name: str) -> Parameter:
+    return [_scalar(item, name) for item in value] if type(value) is list else _scalar(value, name)
+
+
+def _scalar(value: object, name: str) -> Scalar:
+    match value:
+        case bool() | float() | str() | bytes() | None:
+            return value
+        case int() if -(2**63) <= value < 2**64:
+            return value
+        case {"b64": str(text), **others} if not others:  # as in the rows of a JSON reply
+            with suppress(ValueError):
+                return b64decode(text, validate=True)
+    kinds = 'text, bytes ({"b64": …} in JSON), a number of up to 64 bits, true, false, null, or a list of these'
+    raise MalformedRequest(f"parameter ${name[:64]} of sql must be {kinds}")
 
 
 def check_bounds(scan: Scan) -> None:

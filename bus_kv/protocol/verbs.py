@@ -17,6 +17,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.protocol.sql import parse_parameters
 from bus_kv.protocol.watch import ChangesRequest
 from bus_kv.subjects import is_id
 
@@ -266,12 +267,14 @@ class SqlFields(Fields):
     query: _Text = ""
     cursor: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[0-9a-f]{32}\.[0-9]{1,9}\Z")] | None = None
     format: Annotated[str, Meta(pattern=r"^(rows|arrow)\Z")] = "rows"
+    parameters: object = []
 
     def request(self, head: Head) -> r.Request:
         if not (self.query or self.cursor):
             raise MalformedRequest("sql needs a query")
         keyspace = head.keyspace if head.names_keyspace else None
-        return r.SqlRequest(self.query, keyspace, self.cursor or "", self.format == "arrow")
+        parameters = parse_parameters(self.parameters)
+        return r.SqlRequest(self.query, keyspace, self.cursor or "", self.format == "arrow", parameters)
 
 
 class SamplesFields(Fields):

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -23,6 +24,7 @@ import (
 // Config holds the settings of a client. The zero value is valid.
 type Config struct {
 	Keyspace, Root string // the defaults are "default" and "bkv"
+	Name           string // history, the oplog and the console show it with the writes of this client
 	Common         Option // fields of every request, such as Option{"consistency": "all"}
 	NoBatching     bool   // send each call in a message of its own
 }
@@ -42,6 +44,14 @@ type KeyValue struct {
 // Connect returns a client that uses nc. It fails unless the keyspace can be read.
 func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
 	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[bool]*message{}}
+	if config.Name != "" {
+		if !regexp.MustCompile(`^[\w.-]{1,31}$`).MatchString(config.Name) {
+			return nil, fail("MALFORMED_REQUEST", "Name must have 1 to 31 letters, digits, _, . and -", false).err()
+		}
+		secret := make([]byte, 16)
+		rand.Read(secret)
+		kv.name = fmt.Sprintf("%s@%x", config.Name, secret)
+	}
 	if r := kv.do(ctx, Op{Verb: "get", Key: "\x00"}); r.Code != "" && r.Code != "NO_SHARD" {
 		return nil, r.err()
 	}

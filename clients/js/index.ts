@@ -1,7 +1,7 @@
 // A client for bus_kv, with the names and habits of NATS KV's client.
 // The rules J1 to J8 are in docs/invariants.md.
 import { isUtf8 } from "node:buffer";
-import { randomUUID } from "node:crypto";
+import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { NatsConnection, Payload } from "@nats-io/nats-core";
 import * as cbor from "cborg";
@@ -14,6 +14,8 @@ export type CallOptions = { timeout?: number; signal?: AbortSignal };
 export type WriteOptions = { ttl?: number; previousSeq?: Revision | null };
 /** The defaults: root "bkv", the keyspace's consistency level, 10,000 ms, and batching. */
 export type KvOptions = {
+  /** History, the oplog and the console show it with the writes of this client. */
+  name?: string;
   root?: string;
   consistency?: "one" | "quorum" | "all";
   timeout?: number;
@@ -94,7 +96,7 @@ export async function connect(nc: NatsConnection, keyspace = "default", options?
 
 /** A client for one keyspace. Calls reject with KvError, or TypeError for a wrong argument. */
 export class KV {
-  #name = randomUUID();
+  #name: string;
   #number = 0;
   #lanes: { gets: Lane; writes: Lane } = { gets: {}, writes: {} };
   /** By key, the cancel requests that precede its next write (J6). */
@@ -104,7 +106,13 @@ export class KV {
     private nc: NatsConnection,
     private keyspace: string,
     private options: KvOptions = {},
-  ) {}
+  ) {
+    const { name } = options;
+    if (name !== undefined && !/^[\w.-]{1,31}$/.test(name)) {
+      throw new TypeError("name must have 1 to 31 letters, digits, _, . and -");
+    }
+    this.#name = (name ? `${name}@` : "") + randomBytes(16).toString("hex");
+  }
 
   /** Reads a key. Returns null if it is absent. */
   async get(key: Payload, opts?: CallOptions): Promise<KvEntry | null> {

@@ -150,6 +150,7 @@ class SqlGateway:
             bytes_max=knobs.sql_result_mb << 20,
             timeout_ms=knobs.sql_timeout_ms,
             spent_ms=self._spent_ms(query),
+            parameters=request.parameters,
         )
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
         node.query_disk(sql, lambda pages: self._on_ended(attempt, pages))

@@ -3,6 +3,8 @@
 DuckDB's parser serializes the statement, and every node of the tree must be on an allowlist. A denylist would be
 shorter, but would miss features of later DuckDB versions. Short queries whose plans grow exponentially (aliases of
 aliases, stars of stars) are refused too, because planning cannot be interrupted.
+
+A parameter is a constant to this check (Q7). No rule may depend on the value of a constant.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bus_kv.core.disk import Sql
 from bus_kv.errors import SqlFailed, SqlRefused
-from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
+from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS, Parameters
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -129,7 +131,7 @@ def out_of_memory() -> SqlFailed:
     return SqlFailed("the query needs more memory than the node has for it: read fewer rows")
 
 
-def check(cursor: DuckDBPyConnection, query: str) -> tuple[str, list[str]]:
+def check(cursor: DuckDBPyConnection, query: str, parameters: Parameters) -> tuple[str, list[str]]:
     """Return the query's single statement without trailing semicolons, and the views that it names.
 
     Raises SqlRefused if it may not run, and SqlFailed if it does not parse.
@@ -150,7 +152,21 @@ def check(cursor: DuckDBPyConnection, query: str) -> tuple[str, list[str]]:
         raise SqlRefused("several statements at once: send them one by one")
     tree = _Check()
     tree.visit(statements[0])
+    _check_parameters(tree.parameters, parameters)
     return f"EXPLAIN {text}" if explained else text, sorted(tree.views)
+
+
+def _check_parameters(used: set[str], parameters: Parameters) -> None:
+    """Raise SqlRefused unless each parameter of the query has one value, and each value is used."""
+    names = parameters if isinstance(parameters, dict) else range(1, len(parameters) + 1)
+    given = [str(name).lower() for name in names]
+    if missing := used.difference(given):
+        advice = "give `parameters` as a list for ? and $1, or as a map for $name"
+        raise SqlRefused(f"parameter ${min(missing)[:64]} has no value: {advice}")
+    if unused := {*given} - used:
+        raise SqlRefused(f"the query has no parameter ${min(unused)[:64]}: leave out its value")
+    if len(given) > len(used):
+        raise SqlRefused("two names in `parameters` differ only in case: leave out one")
 
 
 def _without_semicolon(cursor: DuckDBPyConnection, text: str) -> str:
@@ -207,6 +223,7 @@ class _Check:
 
     def __init__(self) -> None:
         self.views: set[str] = set()
+        self.parameters: set[str] = set()
         self._depth = 0
         self._ctes: dict[str, _Size] = {}
         self._aliases: dict[str, int] = {}
@@ -254,7 +271,8 @@ class _Check:
             case "STAR":
                 return self._children(node, 1 + self._columns, self._columns)
             case "PARAMETER":
-                raise SqlRefused("parameters are not allowed: write the values into the query")
+                self.parameters.add(str(node["identifier"]).lower())
+                return _Size(1)
         if kind in RELATION_KINDS:
             return self._children(node, weight=RELATION_WEIGHT)
         if kind in INNER_KINDS or kind in ("FUNCTION", "WINDOW", "TYPE"):

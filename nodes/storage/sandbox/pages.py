@@ -42,7 +42,8 @@ _NOT_IN_ARROW = re.compile(r"\b(UHUGEINT|BIT|BIGNUM|TIME WITH TIME ZONE)\b")
 
 def pages(db: DuckDBPyConnection, text: str, sql: Sql) -> Iterator[bytes]:
     """Yield at least one page. Each but the last has the cursor of the next. Raises SqlFailed and duckdb.Error."""
-    relation, is_json, encode = db.sql(text), sql.codec == "json", _ENCODERS[sql.codec]
+    relation = db.sql(text, params=sql.parameters)
+    is_json, encode = sql.codec == "json", _ENCODERS[sql.codec]
     columns = encode([*relation.columns])
     room = sql.page_bytes - len(columns) - FRAME_BYTES
     if room < FRAME_BYTES:
@@ -98,7 +99,7 @@ def _row_lists(db: DuckDBPyConnection, relation: Any, text: str, sql: Sql, room:
     if not text.startswith("EXPLAIN"):
         readable = ", ".join(_readable(position + 1, kind) for position, kind in enumerate(kinds))
         text = relation.project(readable).sql_query()
-    db.execute(text)
+    db.execute(text, sql.parameters)
     converted = [(at, _is_nested(kind)) for at, kind in enumerate(kinds) if kind not in _PLAIN_KINDS]
     encode, has_bytes = _ENCODERS[sql.codec], bool(converted) or "BLOB" in kinds
     is_deep = not is_json and any(is_nested for _, is_nested in converted)

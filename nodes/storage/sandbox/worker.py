@@ -102,7 +102,7 @@ def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
     db.execute("SET enable_external_access = false")
     db.execute("SET lock_configuration = true")
     # Warm up, so that workers inherit everything that the first query initializes.
-    text, _ = check(db, "SELECT 1")
+    text, _ = check(db, "SELECT 1", [])
     assert [*pages(db, text, Sql(text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
     return db
 
@@ -136,7 +136,7 @@ def _data_bytes() -> int:
 def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> BusKVError | None:
     """Check and run a query, and send its pages. Return the error for the user, if any."""
     try:
-        text, views = check(db, sql.query)
+        text, views = check(db, sql.query, sql.parameters)
         node.begin(views)
         for page in pages(db, text, sql):
             node.connection.send_bytes(encode_cbor({"page": page}))

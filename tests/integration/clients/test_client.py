@@ -262,6 +262,33 @@ async def test_an_internal_error_fails_pending_calls_and_the_client_recovers(
     assert errors[0].exc_info is None
 
 
+async def test_a_name_is_shown_and_its_secret_is_not(
+    options: ConnectOptions, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bus_kv.connect(options=options, name="check-out") as db:
+        secret = db.new_request_id().partition(":")[0].partition("@")[2]
+        watch = await db.watch(key=key, details=True)
+        await db.put(key, "plain")
+        async with db.transaction() as transaction:
+            transaction.put(key, "in a transaction")
+        monkeypatch.setattr(db._session, "take_ready", lambda _: 1 / 0)
+        assert isinstance(await outcome_of(lambda: db.get(key)), BusKVError)
+        await db.put(key, "under a new id")
+        await db.put(key, "an id that only looks named", request_id="alice@example.com:1")
+        watched = [((await anext(watch)).details or {})["request_id"] for _ in range(4)]
+        logged = await db.sql("SELECT request_id FROM oplog WHERE key_text = ? ORDER BY seq", [key])
+        assert (
+            watched == [row.request_id for row in logged] == [past.request_id async for past in db.history(key)][::-1]
+        )
+    clients = [str(id).partition(":")[0] for id in watched]
+    assert [client[:-16] for client in clients] == ["check-out@"] * 3 + [""]
+    assert clients[0] == clients[1] != clients[2]
+    assert clients[0][-16:] not in secret
+    for name in ("", "a:b", "a@b", "x" * 32):
+        with pytest.raises(ValueError, match="1 to 31 letters"):
+            bus_kv.connect(options=options, name=name)
+
+
 async def test_a_retry_loop_ends_when_the_client_is_closed(options: ConnectOptions, key: str) -> None:
     """The client may close during a call or between two calls."""
 

@@ -4,6 +4,8 @@ import asyncio
 import json
 import signal
 from collections.abc import AsyncIterator
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from pathlib import Path
 from typing import Protocol
 
@@ -220,6 +222,21 @@ async def test_sql_queries_data_and_operations(command: Command, db: Client):
     counted = "SELECT op, count(*) AS n FROM oplog WHERE key_text LIKE 'sql/%' GROUP BY op ORDER BY n"
     as_json = await command("sql", "-", "--json", stdin=counted.encode())
     assert as_json.document() == {"columns": ["op", "n"], "rows": [["delete", 1], ["put", 3]]}
+
+
+async def test_sql_takes_parameters(command: Command, db: Client):
+    await db.put("o'clock", "noon")
+    query = "SELECT value_text FROM oplog WHERE key_text IN $key AND time < $until"
+    soon = datetime.now(timezone(timedelta(hours=-12))) + timedelta(hours=1)
+    assert [tuple(row) for row in await db.sql(query, {"key": {"o'clock"}, "until": soon})] == [("noon",)]
+    assert (await db.sql_arrow("SELECT ?::DECIMAL(4, 2) AS a", (Decimal("1.10"),)))["a"][0].as_py() == Decimal("1.10")
+    with pytest.raises(TypeError):
+        await db.sql("SELECT ?", "a")
+    for options in (["--param", "1=o'clock"], ["--parameters", '["o\'clock"]']):
+        ran = await command("sql", "SELECT value_text FROM kv WHERE key_text = ?", *options, "--json")
+        assert ran.document()["rows"] == [["noon"]]
+    for options in (["--param", "a"], ["--parameters", "[{}]"], ["--parameters", "["]):
+        assert (await command("sql", "SELECT ?", *options)).code == 2
 
 
 async def test_sql_errors_have_codes(command: Command, db: Client):

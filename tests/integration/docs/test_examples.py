@@ -7,7 +7,9 @@ import re
 import shlex
 import shutil
 import sys
+import textwrap
 from contextlib import AsyncExitStack
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +88,19 @@ async def test_the_readme_and_the_guides_for_python(
                 code = compile(example, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
                 await eval(code, {"bus_kv": bus_kv, "db": db})
                 assert capsys.readouterr().out == shown(example)
+
+
+async def test_the_guides_for_sql_and_names(cluster: Cluster, tmp_path: Path) -> None:
+    url = f'"{cluster.url}", root="{cluster.root}"'
+    body = "".join(blocks("docs/how-to/sql.md", "python") + blocks("docs/how-to/client-names.md", "python"))
+    body = textwrap.indent(body.replace(f'"{URL}"', url), "  ")
+    program = (
+        f"import asyncio, bus_kv\nasync def f():\n async with bus_kv.connect({url}) as db:\n{body}asyncio.run(f())"
+    )
+    assert fnmatch(
+        await run(sys.executable, "-c", program, folder=tmp_path), shown(body).replace("[", "[[]").replace("…", "*")
+    )
+    await check_requests(cluster, "docs/how-to/client-names.md")
 
 
 @pytest.mark.skipif(not shutil.which("pkill"), reason="the tutorial needs pkill: apt-get install procps")
@@ -172,6 +187,6 @@ async def test_the_guide_for_go(cluster: Cluster, tmp_path: Path) -> None:
 async def test_the_guide_for_node(cluster: Cluster) -> None:
     programs.command("node", "worker")  # skips without Node.js
     example = "".join(blocks("docs/how-to/nodejs.md", "js")).replace(URL, cluster.url)
-    example = example.replace('open("default")', f'open("default", {{ root: "{cluster.root}" }})')
+    example = example.replace('open("default", {', f'open("default", {{ root: "{cluster.root}",')
     command = ("node", "--input-type=module", "--eval", example)
     assert await run(*command, folder=REPOSITORY / "clients/js") == shown(example)

@@ -79,6 +79,16 @@ async def test_bytes_travel_in_both_codecs(cluster: Cluster) -> None:
     assert json.fields["rows"] == [[{"b64": "AP4="}, None]]
 
 
+@pytest.mark.parametrize(("codec", "raw"), [("json", {"b64": "/w=="}), ("cbor", b"\xff")])
+async def test_parameters_keep_their_types_under_any_name(cluster: Cluster, codec: str, raw: object) -> None:
+    query, named = "SELECT typeof($key), hex($value), $end_b64", {"key": "é", "value": raw, "end_b64": "!"}
+    assert (await cluster.bus.ok("sql", codec=codec, query=query, parameters=named))["rows"] == [["VARCHAR", "FF", "!"]]
+    for wrong in ("a", [2**64], [[[1]]], [{"a": 1}], [{"b64": "é"}]):
+        assert (
+            await cluster.bus.ask("sql", codec=codec, query="SELECT ?", parameters=wrong)
+        ).code == "MALFORMED_REQUEST"
+
+
 HOSTILE = [
     "DROP TABLE kv",
     "DELETE FROM kv",

@@ -157,6 +157,65 @@ def test_every_type_has_a_value_on_the_wire(state: State, expression: str, value
     assert type(row[0]) is type(value)
 
 
+@pytest.mark.parametrize(
+    ("query", "parameters", "rows"),
+    [
+        (
+            "SELECT ?, ?, ?, ?, ?, ?",
+            [None, True, -(2**63), 0.5, "é\0", b"\xff"],
+            [[None, True, -(2**63), 0.5, "é\0", b"\xff"]],
+        ),
+        ("SELECT $2, $1, $2 -- ?", [1, "'; DROP TABLE kv; --"], [["'; DROP TABLE kv; --", 1, "'; DROP TABLE kv; --"]]),
+        ("SELECT value_text, '?' FROM kv WHERE key = $Key;", {"key": b"zebra"}, [["animal", "?"]]),
+        ("SELECT key_text FROM kv WHERE key_text IN ? ORDER BY 1 LIMIT ?", [["zebra", "apple"], 1], [["apple"]]),
+        ("SELECT key_text FROM kv WHERE key_text IN ?", [[]], []),
+        ("SELECT time FROM oplog WHERE time > ?", ["2026-01-01T00:00:02Z"], [["2026-01-01T00:00:02.678Z"]]),
+    ],
+)
+def test_parameters_are_values(state: State, query: str, parameters: Any, rows: list[Any]) -> None:
+    assert run(state, query, parameters=parameters)[1] == rows
+
+
+def test_parameters_reach_a_result_in_arrow(state: State) -> None:
+    (page,) = answer(state, "SELECT ?::UHUGEINT AS a, ? AS b", parameters=[7, b"x"], is_arrow=True)
+    assert pa.ipc.open_stream(decode_body(page)[1]["arrow"]).read_all().to_pylist() == [{"a": "7", "b": b"x"}]
+
+
+@pytest.mark.parametrize("is_arrow", [False, True])
+def test_parameters_narrow_a_scan_as_constants_do(
+    state: State, monkeypatch: pytest.MonkeyPatch, is_arrow: bool
+) -> None:
+    scans, feed = {}, state.feed
+
+    def record(wanted: RowsWanted) -> None:
+        scans[wanted.scan] = sorted(wanted.conditions)
+        feed(wanted)
+
+    monkeypatch.setattr(state, "feed", record)
+    query = "SELECT seq FROM oplog WHERE keyspace = ? AND key >= ? AND key < encode(?) AND seq > ? AND time > ?"
+    answer(state, query, parameters=["default", b"\0", "é", 0, "2026-01-01 00:00:00"], is_arrow=is_arrow)
+    keys = [("key", "<", "é".encode()), ("key", ">=", b"\0"), ("keyspace", "==", "default")]
+    assert [*scans.values()] == [[*keys, ("seq", ">", 0), ("time", ">", "2026-01-01T00:00:00")]]
+
+
+@pytest.mark.parametrize(
+    ("query", "parameters", "reason"),
+    [
+        ("SELECT ?, ?", [1], "$2 has no value"),
+        ("SELECT $a", [1], "$a has no value"),
+        ("SELECT 1", {"a": 1}, "no parameter $a"),
+        ("SELECT $a", {"a": 1, "A": 2}, "differ only in case"),
+        ("FROM query(?)", ["SELECT 1"], "not allowed"),
+        ("FROM query_table(?)", ["kv_rows"], "not allowed"),
+        ("SELECT repeat(?, ?)", ["x", 10**9], "not allowed"),
+        ("SELECT ?::INTEGER[100000]", [None], "not allowed"),
+        ("FROM ?", ["/etc/passwd"], "does not parse"),
+    ],
+)
+def test_parameters_must_match_and_pass_no_check(state: State, query: str, parameters: Any, reason: str) -> None:
+    assert reason in failure(state, query, parameters=parameters).message
+
+
 def test_a_type_that_arrow_lacks_becomes_text(state: State) -> None:
     text = (
         f'SELECT {2**128 - 1}::UHUGEINT AS "a""", \'101\'::BIT AS b, [5::BIGNUM] AS c, '
