@@ -15,11 +15,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bus_kv import errors
-from bus_kv.errors import BusKVError, Conflict, CursorTooOld, OutcomeUnknown, PreconditionFailed
+from bus_kv.errors import BusKVError, Conflict, CursorTooOld, OutcomeUnknown, PreconditionFailed, ValueMismatch
 
 if TYPE_CHECKING:
-    from bus_kv.blocking import BlockingTransaction, BlockingWatch, DistributedKVDB
-    from bus_kv.client.client import Client, connect
+    from bus_kv.blocking import (
+        BlockingHandle,
+        BlockingHandleTransaction,
+        BlockingMirror,
+        BlockingTransaction,
+        BlockingWatch,
+        DistributedKVDB,
+    )
+    from bus_kv.client.client import Client, KeyspaceHandle, connect
+    from bus_kv.client.handles import HandleTransaction
+    from bus_kv.client.mirror import Mirror
     from bus_kv.client.results import Count, Entry, PastVersion, ReadState, Receipt, Rows
     from bus_kv.client.transactions import Transaction
     from bus_kv.client.watch import Change, Watch
@@ -33,6 +42,9 @@ __version__ = "0.3.0.dev0"
 
 __all__ = [
     "BlockingCluster",
+    "BlockingHandle",
+    "BlockingHandleTransaction",
+    "BlockingMirror",
     "BlockingTransaction",
     "BlockingWatch",
     "BusKVError",
@@ -45,8 +57,11 @@ __all__ = [
     "CursorTooOld",
     "DistributedKVDB",
     "Entry",
+    "HandleTransaction",
     "Health",
+    "KeyspaceHandle",
     "LocalCluster",
+    "Mirror",
     "OutcomeUnknown",
     "PastVersion",
     "PreconditionFailed",
@@ -55,6 +70,7 @@ __all__ = [
     "Receipt",
     "Rows",
     "Transaction",
+    "ValueMismatch",
     "Version",
     "Watch",
     "__version__",
@@ -65,6 +81,9 @@ __all__ = [
 if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
     _WHERE = {
         "BlockingCluster": "bus_kv.local.cluster",
+        "BlockingHandle": "bus_kv.blocking",
+        "BlockingHandleTransaction": "bus_kv.blocking",
+        "BlockingMirror": "bus_kv.blocking",
         "BlockingTransaction": "bus_kv.blocking",
         "BlockingWatch": "bus_kv.blocking",
         "Change": "bus_kv.client.watch",
@@ -74,8 +93,11 @@ if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
         "Count": "bus_kv.client.results",
         "DistributedKVDB": "bus_kv.blocking",
         "Entry": "bus_kv.client.results",
+        "HandleTransaction": "bus_kv.client.handles",
         "Health": "bus_kv.protocol.status",
+        "KeyspaceHandle": "bus_kv.client.client",
         "LocalCluster": "bus_kv.local.cluster",
+        "Mirror": "bus_kv.client.mirror",
         "PastVersion": "bus_kv.client.results",
         "PublicMap": "bus_kv.protocol.public_map",
         "ReadState": "bus_kv.client.results",

@@ -4,25 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, ItemsView, Iterator, Mapping, ValuesView
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from inspect import isawaitable
 from queue import SimpleQueue
-from typing import Any, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from bus_kv.client import admin as administration
 from bus_kv.client.arguments import Text, as_key
-from bus_kv.client.client import Client, connect
-from bus_kv.client.results import Entry, Receipt
+from bus_kv.client.client import Client, KeyspaceHandle, connect
+from bus_kv.client.handles import HandleTransaction, V, W
+from bus_kv.client.mirror import Mirror
+from bus_kv.client.results import Entry, Receipt, Value
 from bus_kv.client.transactions import Transaction
-from bus_kv.client.watch import Change, Watch
-from bus_kv.errors import NodeUnknown, OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.client.watch import WAIT_MS, Change, Watch
+from bus_kv.errors import ClientClosed, NodeUnknown, OutcomeUnknown, PreconditionFailed, ShardUnavailable, ValueMismatch
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
-from bus_kv.runtime.background import Background, Blocking, blocking
+from bus_kv.runtime.background import Background, Blocking, Call, blocking, in_waiting_thread, typed_blocking
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 CHANGE_DEADLINE_S = 60.0
@@ -167,6 +170,18 @@ class DistributedKVDB:
         call = self._invoke(Client.watch, prefix, key=key, since=since, keyspace=keyspace, timeout_s=timeout_s, **flags)
         return BlockingWatch(background.run(call), background)
 
+    @overload
+    def keyspace(self, name: str) -> BlockingHandle[bytes, Text]: ...
+    @overload
+    def keyspace(self, name: str, *, type: type[V]) -> BlockingHandle[V]: ...
+    @overload
+    def keyspace(self, name: str, *, type: object) -> BlockingHandle[Any]: ...
+
+    def keyspace(self, name: str, *, type: Any = bytes) -> BlockingHandle[Any]:
+        """Return a handle for the data of one keyspace. See `Client.keyspace`."""
+        background = self._live
+        return BlockingHandle(self._db.keyspace(name, type=type), background, self._ensure_shard)
+
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result, for example `db.wait(receipt.all())`."""
         return self._live.run(work)
@@ -190,21 +205,8 @@ class DistributedKVDB:
 
     def run(self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default", timeout_s: float = 10.0) -> T:
         """Run `work(tx)` in a transaction, in the calling thread. Retries and errors are as in `Client.run`."""
-        background, calls = self._live, SimpleQueue[Any]()
-
-        async def work_in_this_thread(transaction: Transaction) -> T:
-            result = Future[T]()
-
-            def call() -> None:
-                if result.set_running_or_notify_cancel():
-                    try:
-                        result.set_result(work(BlockingTransaction(transaction, background)))
-                    except Exception as error:
-                        result.set_exception(error)
-
-            calls.put(call)
-            return await asyncio.wrap_future(result)
-
+        background, calls = self._live, SimpleQueue[Call | None]()
+        work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingTransaction(tx, background)), calls)
         options = {"keyspace": keyspace, "timeout_s": timeout_s}
         returned: T = background.run(self._invoke(Client.run, work_in_this_thread, **options), calls)
         return returned
@@ -339,15 +341,16 @@ class BlockingTransaction(Blocking[Transaction]):
         self._call(Transaction.__aexit__, *error)
 
 
-class BlockingWatch(Blocking[Watch]):
+class BlockingWatch(Blocking[Watch[Value]]):
     """A blocking `Watch`. One thread at a time may use it."""
 
-    fetch = blocking(Watch.fetch)
+    def fetch(self, wait_ms: int = WAIT_MS) -> list[Change[Value]]:
+        return self._background.run(self._target.fetch(wait_ms))
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Change:
+    def __next__(self) -> Change[Value]:
         # Only a poll needs the client's thread.
         return self._target.take() or self._background.run(self._target.__anext__())
 
@@ -362,3 +365,129 @@ class BlockingWatch(Blocking[Watch]):
     @property
     def lag_ms(self) -> int:
         return self._target.lag_ms
+
+
+def _blocking_watch(
+    method: Callable[Concatenate[T, P], Watch[V]],
+) -> Callable[Concatenate[Blocking[T], P], BlockingWatch[V]]:
+    """Give a method the type that `BlockingHandle._call` returns for it."""
+    derived: Callable[..., Any] = blocking(method)
+    return derived
+
+
+class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
+    """A blocking `KeyspaceHandle`. `update` and `run` call their function in the calling thread."""
+
+    def __init__(
+        self, target: KeyspaceHandle[V, W], background: Background[Client], ensure_shard: Callable[[], Awaitable[None]]
+    ) -> None:
+        super().__init__(target, background)
+        self.name, self._ensure_shard = target.name, ensure_shard
+
+    get = typed_blocking(KeyspaceHandle.get)
+    get_many = typed_blocking(KeyspaceHandle.get_many)
+    snapshot = typed_blocking(KeyspaceHandle.snapshot)
+    put = typed_blocking(KeyspaceHandle.put)
+    put_many = typed_blocking(KeyspaceHandle.put_many)
+    scan = typed_blocking(KeyspaceHandle.scan)
+    history = typed_blocking(KeyspaceHandle.history)
+    watch = _blocking_watch(KeyspaceHandle.watch)
+    batch = blocking(KeyspaceHandle.batch)
+    delete = blocking(KeyspaceHandle.delete)
+    delete_many = blocking(KeyspaceHandle.delete_many)
+    delete_prefix = blocking(KeyspaceHandle.delete_prefix)
+    touch = blocking(KeyspaceHandle.touch)
+    incr = blocking(KeyspaceHandle.incr)
+    count = blocking(KeyspaceHandle.count)
+    sql = blocking(KeyspaceHandle.sql)
+    sql_arrow = blocking(KeyspaceHandle.sql_arrow)
+    select_node_for_key = blocking(KeyspaceHandle.select_node_for_key)
+
+    def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        result = self._background.run(self._invoke(method, *arguments, **options))
+        if isinstance(result, Watch):
+            return BlockingWatch(result, self._background)
+        return self._background.iterate(result) if isinstance(result, AsyncIterator) else result
+
+    async def _invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        await self._ensure_shard()
+        result = method(self._target, *arguments, **options)
+        return await result if isawaitable(result) else result
+
+    def update(
+        self, key: Text, function: Callable[[V | None], W], *, ttl_ms: int | None = None, timeout_s: float = 10.0
+    ) -> V:
+        calls = SimpleQueue[Call | None]()
+        arguments = (KeyspaceHandle.update, key, in_waiting_thread(function, calls))
+        value: V = self._background.run(self._invoke(*arguments, ttl_ms=ttl_ms, timeout_s=timeout_s), calls)
+        return value
+
+    def mirror(self, prefix: Text | None = None, *, sync_interval_s: float = 5.0) -> BlockingMirror[V]:
+        mirror = self._call(KeyspaceHandle.mirror, prefix, sync_interval_s=sync_interval_s)
+        return BlockingMirror(mirror, self._background)
+
+    def transaction(self) -> BlockingHandleTransaction[V, W]:
+        return BlockingHandleTransaction(self._call(KeyspaceHandle.transaction), self._background)
+
+    def run(self, work: Callable[[BlockingHandleTransaction[V, W]], T], *, timeout_s: float = 10.0) -> T:
+        background, calls = self._background, SimpleQueue[Call | None]()
+        work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingHandleTransaction(tx, background)), calls)
+        returned: T = background.run(self._invoke(KeyspaceHandle.run, work_in_this_thread, timeout_s=timeout_s), calls)
+        return returned
+
+    def within(self, tx: BlockingTransaction | BlockingHandleTransaction[Any, Any]) -> BlockingHandleTransaction[V, W]:
+        return BlockingHandleTransaction(self._target.within(tx._target), self._background)
+
+
+class BlockingHandleTransaction(Blocking[HandleTransaction[V, W]]):
+    """A blocking `HandleTransaction`."""
+
+    get = typed_blocking(HandleTransaction.get)
+    get_many = typed_blocking(HandleTransaction.get_many)
+    put = typed_blocking(HandleTransaction.put)
+    delete = blocking(HandleTransaction.delete)
+    commit = blocking(HandleTransaction.commit)
+    rollback = blocking(HandleTransaction.rollback)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._call(HandleTransaction.__aexit__, *error)
+
+
+class BlockingMirror(Blocking[Mirror[V]], Mapping[str, V]):
+    """A blocking `Mirror`: `with settings.mirror("flags/") as flags:`. Any thread may read it."""
+
+    sync = blocking(Mirror.sync)
+
+    def __enter__(self) -> Self:
+        self._call(Mirror.__aenter__)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(ClientClosed):  # its tasks have ended with the client
+            self._call(Mirror.__aexit__)
+
+    def __getitem__(self, key: Text) -> V:
+        return self._target[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._target)
+
+    def __len__(self) -> int:
+        return len(self._target)
+
+    def items(self) -> ItemsView[str, V]:
+        return self._target.items()
+
+    def values(self) -> ValuesView[V]:
+        return self._target.values()
+
+    @property
+    def errors(self) -> dict[str, ValueMismatch]:
+        return self._target.errors
+
+    @property
+    def stale_s(self) -> float:
+        return self._target.stale_s

@@ -11,6 +11,7 @@
     ├── BusyError             definite, retriable with back-off
     │   └── ShardUnavailable · Overloaded
     ├── ClientClosed          definite: the program has closed this client
+    ├── ValueMismatch         definite: a value does not fit the type of its handle
     └── IndefiniteError       the operation may have been applied, or may be applied later
         └── OutcomeUnknown · ConsistencyNotMet · Internal
 
@@ -203,6 +204,15 @@ class ClientClosed(BusKVError):
     """The client is closed and did not send the call. This error never appears on the wire."""
 
     code, definite = "CLIENT_CLOSED", True
+
+
+class ValueMismatch(BusKVError, ValueError):
+    """A value does not fit the type of its handle. This error never appears on the wire."""
+
+    code, definite, message_chars_max = "VALUE_MISMATCH", True, 500
+    key = b""
+    field = ""
+    """Such as `lines[0].price`. Empty if the value as a whole does not fit."""
 
 
 class IndefiniteError(BusKVError):

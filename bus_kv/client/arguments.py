@@ -15,7 +15,7 @@ from bus_kv.subjects import is_id
 Text: TypeAlias = str | bytes
 
 
-def as_bytes(text: Text, name: str = "a key") -> bytes:
+def as_bytes(text: object, name: str = "a key") -> bytes:
     if type(text) is bytes:
         return text
     if isinstance(text, str):

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Itera
 from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate, repeat
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from bus_kv.client import queries
 from bus_kv.client.admin import Administration
@@ -33,6 +33,7 @@ from bus_kv.client.arguments import (
     check_whole,
 )
 from bus_kv.client.calls import PendingCall
+from bus_kv.client.handles import HandleBase, V, W, scoped, typed_entries, typed_entry, typed_scan, typed_watch
 from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.queries import SqlParameters
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
@@ -155,6 +156,21 @@ class Client(Administration):
         """Futures of all calls in progress. They are tracked here because a failed session may lose some."""
         self._closed = "the client is not open"
         """The reason why calls are refused; empty while the client is open."""
+
+    @overload
+    def keyspace(self, name: str) -> KeyspaceHandle[bytes, Text]: ...
+    @overload
+    def keyspace(self, name: str, *, type: type[V]) -> KeyspaceHandle[V]: ...
+    @overload
+    def keyspace(self, name: str, *, type: object) -> KeyspaceHandle[Any]: ...
+
+    def keyspace(self, name: str, *, type: Any = bytes) -> KeyspaceHandle[Any]:
+        """Return a handle for the data of one keyspace. This sends nothing, and does not create the keyspace.
+
+        With a `type`, values are stored as JSON. It may be a dataclass, a msgspec struct, a pydantic model, a
+        TypedDict, dict, list, str or a number, or be composed of these, as `list[Order]` is.
+        """
+        return KeyspaceHandle(self, name, type)
 
     # ---- get and put ----
 
@@ -821,6 +837,34 @@ class Client(Administration):
                 return ClientClosed(self._closed)
             outcome.retriable = False
         return outcome
+
+
+class KeyspaceHandle(HandleBase[V, W]):
+    """One keyspace and the type of its values: see `Client.keyspace`.
+
+    orders = db.keyspace("orders", type=Order)
+    await orders.put("17", Order("tea", 2))
+    order = (await orders.get("17")).value
+
+    A handle has every method of `Client` that takes `keyspace=`, without that argument. The `value` of an entry, a
+    change or a past version is decoded when it is first read, and raises ValueMismatch there if it does not fit. So
+    a scan or a watch goes on after such a value. The `text` of an entry or a change is the stored JSON.
+    """
+
+    get = scoped(Client.get, typed_entry)
+    get_many = scoped(Client.get_many, typed_entries)
+    snapshot = scoped(Client.snapshot, typed_entries)
+    scan = scoped(Client.scan, typed_scan)
+    watch = scoped(Client.watch, typed_watch)
+    delete = scoped(Client.delete)
+    delete_many = scoped(Client.delete_many)
+    delete_prefix = scoped(Client.delete_prefix)
+    touch = scoped(Client.touch)
+    incr = scoped(Client.incr)
+    count = scoped(Client.count)
+    sql = scoped(Client.sql)
+    sql_arrow = scoped(Client.sql_arrow)
+    select_node_for_key = scoped(Client.select_node_for_key)
 
 
 def _slice_length(values: Sequence[bytes | None]) -> int:

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections import namedtuple
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Generic, NamedTuple, Protocol
+
+from typing_extensions import TypeVar
 
 from bus_kv.errors import ErrorBody, from_body
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.replies import HistoryItem, OperationResult, ScanItem
+
+Value = TypeVar("Value", default=bytes)
+"""The type of a value: `bytes`, or the type of a handle."""
 
 
 class StatusClient(Protocol):
@@ -97,15 +102,15 @@ class ReadState(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Entry:
-    """The result of a read. For an absent key, `found` is False and `value`, `version` and `expires_at` are None.
+class Entry(Generic[Value]):
+    """The result of a read. For an absent key it is false, like `found`, and `value` and `version` are None.
 
     `expires_at` is in milliseconds since the Unix epoch, or None without a TTL. `read` is set only at ONE; the other
     levels are never stale.
     """
 
     key: bytes
-    value: bytes | None
+    value: Value | None
     version: Version | None
     expires_at: int | None = None
     read: ReadState | None = None
@@ -114,8 +119,11 @@ class Entry:
     def found(self) -> bool:
         return self.version is not None
 
-    @classmethod
-    def from_wire(cls, fields: OperationResult | ScanItem | ErrorBody) -> Entry:
+    def __bool__(self) -> bool:
+        return self.version is not None
+
+    @staticmethod
+    def from_wire(fields: OperationResult | ScanItem | ErrorBody) -> Entry:
         """Convert a wire result, or raise its error."""
         if "code" in fields:
             raise from_body(fields)
@@ -123,16 +131,16 @@ class Entry:
         read = None
         if "read" in fields:
             read = ReadState(fields["read"]["epoch"], fields["read"]["seq"], fields["read"]["age_ms"])
-        return cls(fields["key"], fields.get("value"), version, fields.get("expires_at"), read)
+        return Entry(fields["key"], fields.get("value"), version, fields.get("expires_at"), read)
 
     @property
     def text(self) -> str | None:
-        """The value decoded as UTF-8, or None for an absent key. Raises UnicodeDecodeError."""
-        return None if self.value is None else self.value.decode()
+        """The stored value decoded as UTF-8, or None for an absent key. Raises UnicodeDecodeError."""
+        return self.value.decode() if isinstance(self.value, bytes) else None
 
 
 @dataclass(eq=False, slots=True)
-class PastVersion:
+class PastVersion(Generic[Value]):
     """One write in a key's history.
 
     `op` is put, delete, incr, touch or expire. `value` is the value after the write, or None if the key was removed.
@@ -142,14 +150,14 @@ class PastVersion:
 
     version: Version
     op: str
-    value: bytes | None
+    value: Value | None
     time_ms: int
     request_id: str | None
 
-    @classmethod
-    def from_wire(cls, fields: HistoryItem) -> PastVersion:
+    @staticmethod
+    def from_wire(fields: HistoryItem) -> PastVersion:
         epoch, seq = fields["version"]
-        return cls((epoch, seq), fields["op"], fields["value"], fields["time"], fields["request_id"])
+        return PastVersion((epoch, seq), fields["op"], fields["value"], fields["time"], fields["request_id"])
 
 
 @dataclass(eq=False, slots=True)

@@ -221,7 +221,7 @@ async def run_in_transaction(
 ) -> Result:
     """Run `work` in a transaction. Retry after each Conflict until the timeout."""
     contended: Collection[tuple[str, bytes]] = ()
-    backoff = _Backoff(timeout_s)
+    backoff = Backoff(timeout_s)
     while True:
         tx = Transaction(db, keyspace)
         try:
@@ -237,7 +237,7 @@ async def run_in_transaction(
         contended = tx.places
 
 
-async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: _Backoff) -> Result:
+async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: Backoff) -> Result:
     try:
         result = await work(tx)
     except Conflict:
@@ -259,7 +259,7 @@ async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Res
 
 async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_s: float) -> list[Entry]:
     """Read keys at one point in time: in one request if they fit, otherwise by reading and then validating."""
-    backoff, fits = _Backoff(timeout_s), len(keys) <= db.sizes.shared.operations
+    backoff, fits = Backoff(timeout_s), len(keys) <= db.sizes.shared.operations
     fields = given(ops=[Body(op="get", key=key) for key in keys], keyspace=keyspace)
     while True:
         try:
@@ -278,7 +278,7 @@ async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_
             fits = False  # the values do not fit into one reply
 
 
-class _Backoff:
+class Backoff:
     """Exponential backoff with jitter and a deadline."""
 
     def __init__(self, timeout_s: float) -> None:

@@ -7,10 +7,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Self
+from typing import Any, Generic, Self, TypeVar
 from zlib import crc32
 
 from bus_kv.client.queries import SendVerb
+from bus_kv.client.results import Value
 from bus_kv.errors import BusKVError, CursorTooOld
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import shaped
@@ -18,6 +19,8 @@ from bus_kv.protocol.messages.watch import ChangesReply
 from bus_kv.protocol.requests import Body
 from bus_kv.protocol.shard_map import NodeState, ShardMap
 from bus_kv.protocol.watch import Cursor
+
+Converted = TypeVar("Converted")
 
 WAIT_MS = 8000
 """Time that one poll waits for a change. It delays the detection of a hung node that the map still shows as up."""
@@ -29,7 +32,7 @@ PAUSE_S, PAUSE_S_MAX = 0.01, 1.0
 class _Reply:
     before: str
     after: str
-    last: Change | None = None
+    last: object = None
 
     @cached_property
     def cursors(self) -> tuple[Cursor, Cursor]:
@@ -37,7 +40,7 @@ class _Reply:
 
 
 @dataclass(eq=False, slots=True)
-class Change:
+class Change(Generic[Value]):
     """A committed change of a key, or a value that existed when the watch began.
 
     `op` is "put", "delete" or "expire". `incr` and `touch` appear as puts of the resulting value. `value` is None
@@ -47,7 +50,7 @@ class Change:
 
     op: str
     key: bytes
-    value: bytes | None
+    value: Value | None
     version: Version
     time_ms: int | None
     expires_at: int | None
@@ -57,8 +60,8 @@ class Change:
 
     @property
     def text(self) -> str | None:
-        """The value decoded as UTF-8, or None. Raises UnicodeDecodeError."""
-        return None if self.value is None else self.value.decode()
+        """The stored value decoded as UTF-8, or None. Raises UnicodeDecodeError."""
+        return self.value.decode() if isinstance(self.value, bytes) else None
 
     @property
     def cursor(self) -> str:
@@ -69,7 +72,7 @@ class Change:
         return before.up_to(after, self.key, self.version).encode()
 
 
-class Watch:
+class Watch(Generic[Value]):
     """An endless asynchronous iterator of changes: see `Client.watch`. One task at a time may use it.
 
     A watch holds nothing on the nodes, so it needs no closing. After an error or a cancellation it can be iterated
@@ -83,19 +86,24 @@ class Watch:
         fields: dict[str, object],
         since: str | None,
         timeout_s: float | None,
+        convert: Callable[[Change], Change[Value]] | None = None,
     ) -> None:
         self._call, self._known_map, self._timeout_s = call, known_map, timeout_s
-        self._fields = fields
+        self._fields, self._convert = fields, convert
         self.page_size = CHANGES_MAX
         """The number of changes that one poll asks for, up to 10,000."""
         self.prefers_primary = False
         """Whether to poll at a primary. A watched backup costs extra messages, because it is told of each commit."""
         self._since, self._cursor = since, ""
-        self._received: deque[Change] = deque()
-        self._delivered: Change | None = None
+        self._received: deque[Change[Value]] = deque()
+        self._delivered: Change[Value] | None = None
         self._node, self._has_values = "", False
         self.lag_ms = 0
         """How far the latest reply was behind the newest change of its group, in milliseconds."""
+
+    def converting(self, convert: Callable[[Change], Change[Converted]]) -> Watch[Converted]:
+        """Return a watch with the arguments of this one, which converts each change."""
+        return Watch(self._call, self._known_map, self._fields, self._since, self._timeout_s, convert)
 
     @property
     def cursor(self) -> str | None:
@@ -121,7 +129,7 @@ class Watch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Change:
+    async def __anext__(self) -> Change[Value]:
         while (change := self.take()) is None:
             try:
                 await self._poll(WAIT_MS)
@@ -132,15 +140,15 @@ class Watch:
                 return self._deliver()
         return change
 
-    def take(self) -> Change | None:
+    def take(self) -> Change[Value] | None:
         """Return the next change if it has already arrived. An initial value waits until `is_current` is known."""
         return self._deliver() if len(self._received) > (0 if self._has_values else 1) else None
 
-    def _deliver(self) -> Change:
+    def _deliver(self) -> Change[Value]:
         self._delivered = self._received.popleft()
         return self._delivered
 
-    async def fetch(self, wait_ms: int = WAIT_MS) -> list[Change]:
+    async def fetch(self, wait_ms: int = WAIT_MS) -> list[Change[Value]]:
         """Return the next changes together. Return an empty list if none arrives within `wait_ms`, or earlier."""
         if not self._received:
             await self._poll(wait_ms)
@@ -152,9 +160,11 @@ class Watch:
         fields = self._fields | Body(wait_ms=wait_ms, cursor=cursor, limit=self.page_size)
         answer = shaped(await self._send(fields), ChangesReply)
         reply = _Reply(self._cursor or answer.start or self._since or answer.cursor, answer.cursor)
-        changes = [
+        changes: list[Change[Any]] = [
             Change(c.op, c.key, c.value, c.version, c.time, c.expires_at, c.details, reply) for c in answer.changes
         ]
+        if self._convert is not None:
+            changes = [*map(self._convert, changes)]
         reply.last = changes[-1] if changes else None
         self._delivered = self._delivered if self._received else None
         self._received += changes

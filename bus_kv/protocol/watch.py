@@ -128,6 +128,12 @@ class Cursor:
         kept = [s for s in cut(self.segments, bounds) if bisect_right(bounds, s.start) % 2 == 0]
         return replace(self, segments=sorted([*kept, *segments], key=lambda s: s.start))
 
+    def has_reached(self, goal: Cursor) -> bool:
+        """Return whether this cursor is at or after another one of the same keys, for every key."""
+        starts = sorted({s.start for s in [*self.segments, *goal.segments]})
+        points = [(point_at(self.segments, start), point_at(goal.segments, start)) for start in starts]
+        return self.identity == goal.identity and all(own and other and own[:2] >= other[:2] for own, other in points)
+
     def up_to(self, later: Cursor, key: bytes, version: Sequence[int]) -> Cursor:
         """Return the cursor directly after one change of the reply that led from this cursor to `later`.
 

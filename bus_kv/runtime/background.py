@@ -21,6 +21,7 @@ Call = Callable[[], object]
 P = ParamSpec("P")
 T = TypeVar("T")
 Result = TypeVar("Result")
+Target = TypeVar("Target", covariant=True)
 
 ITEMS_MAX = 64
 """Items of an async iterator that are passed between threads at once. Each may be as large as a message."""
@@ -142,10 +143,31 @@ class Background(Generic[T]):
                 self._is_closed = True
 
 
-class Blocking(Generic[T]):
+def in_waiting_thread(
+    function: Callable[..., Result], calls: SimpleQueue[Call | None]
+) -> Callable[[object], Coroutine[Any, Any, Result]]:
+    """Return an async version of a function. It runs in the thread that has passed `calls` to `Background.run`."""
+
+    async def call_there(argument: object) -> Result:
+        result = Future[Result]()
+
+        def call() -> None:
+            if result.set_running_or_notify_cancel():
+                try:
+                    result.set_result(function(argument))
+                except Exception as error:
+                    result.set_exception(error)
+
+        calls.put(call)
+        return await asyncio.wrap_future(result)
+
+    return call_there
+
+
+class Blocking(Generic[Target]):
     """Base class of blocking proxies. Subclasses define their methods with `blocking`."""
 
-    def __init__(self, target: T, background: Background[Any]) -> None:
+    def __init__(self, target: Target, background: Background[Any]) -> None:
         self._target, self._background = target, background
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -172,3 +194,20 @@ def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     returns = str(original.return_annotation).removeprefix("Async")  # an Iterator
     call.__signature__ = original.replace(return_annotation=returns)  # type: ignore[attr-defined]
     return call
+
+
+@overload
+def typed_blocking(
+    method: Callable[Concatenate[T, P], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Blocking[T], P], Result]: ...
+@overload
+def typed_blocking(
+    method: Callable[Concatenate[T, P], AsyncIterator[Result]],
+) -> Callable[Concatenate[Blocking[T], P], Iterator[Result]]: ...
+@overload
+def typed_blocking(method: Callable[Concatenate[T, P], Result]) -> Callable[Concatenate[Blocking[T], P], Result]: ...
+
+
+def typed_blocking(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Like `blocking`, for a method whose types depend on those of the proxy's target."""
+    return blocking(method)

@@ -60,7 +60,7 @@ def _prose(text: str) -> str:
 
 _FIRST = ["connect", "Client", "Transaction", "Watch", "Entry", "Receipt", "Count", "Change", "DistributedKVDB"]
 _INTERNAL = {
-    *("from_wire", "has_met_a_node", "leave_transaction", "places", "validate", "take", "is_known_at"),
+    *("from_wire", "has_met_a_node", "leave_transaction", "places", "validate", "take", "is_known_at", "converting"),
     *("stage_keyspace", "reveal_keyspaces", "LocalCluster.watch", "start_console"),
     *("addresses", "argv", "bucket_subject", "env", "js_api", "nats_kwargs", "user_label", "uses_tls"),
     *("console_url", "ConnectOptions.load"),

@@ -103,6 +103,15 @@ async def test_the_guides_for_sql_and_names(cluster: Cluster, tmp_path: Path) ->
     await check_requests(cluster, "docs/how-to/client-names.md")
 
 
+async def test_the_guides_for_handles(one_node: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    async with bus_kv.connect(one_node.url, root=one_node.root) as db:
+        for page in ("typed-values", "mirror", "secondary-index"):
+            example = "".join(blocks(f"docs/how-to/{page}.md", "python"))
+            code = compile(example, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+            await eval(code, {"__name__": __name__, "bus_kv": bus_kv, "db": db})
+            assert capsys.readouterr().out == shown(example)
+
+
 @pytest.mark.skipif(not shutil.which("pkill"), reason="the tutorial needs pkill: apt-get install procps")
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_tutorial(tmp_path: Path) -> None:

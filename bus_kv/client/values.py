@@ -1,0 +1,149 @@
+"""The values of a handle: to JSON and back, and results whose `value` is decoded when it is first read.
+
+Decoding is late, so that a value that does not fit fails nothing but its own read. The scan, the watch and the other
+entries go on, and the entry's version is there to replace the value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, Protocol, Self, TypeVar, runtime_checkable
+
+import msgspec
+from msgspec import inspect, json
+
+from bus_kv.client.arguments import Text, as_bytes
+from bus_kv.client.results import Entry, PastVersion
+from bus_kv.client.watch import Change
+from bus_kv.errors import ValueMismatch
+
+V = TypeVar("V")
+
+
+@runtime_checkable
+class _Model(Protocol):
+    """A model of pydantic 2, which bus_kv does not import."""
+
+    @classmethod
+    def model_validate_json(cls, json_data: bytes) -> Self: ...
+
+    def model_dump_json(self, *, by_alias: bool, round_trip: bool) -> str: ...
+
+
+class ValueType(Generic[V]):
+    """Converts between the values of one type and stored bytes. The type `bytes` is stored as it is."""
+
+    def __init__(self, kind: type[V]) -> None:
+        self._name = kind.__name__ if isinstance(kind, type) else str(kind)
+        self._is_json = kind is not bytes
+        self._parse: Callable[[bytes], Any] = bytes
+        if isinstance(kind, type) and issubclass(kind, _Model):
+            self._parse = kind.model_validate_json
+        elif isinstance(inspect.type_info(kind), inspect.CustomType):
+            raise TypeError(f"{kind!r} cannot be read from JSON: use a dataclass, a struct, a model, dict or a number")
+        elif self._is_json:
+            self._parse = json.Decoder(kind, dec_hook=_read_model).decode
+
+    def encode(self, key: Text, value: object) -> bytes:
+        """Return the bytes to store. Raises ValueMismatch unless a reader of this type can decode them."""
+        if not self._is_json:
+            return as_bytes(value, "a value")
+        try:
+            stored = _encode(value)
+        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
+            raise self._mismatch(as_bytes(key), error) from error
+        self.decode(as_bytes(key), stored)  # a dataclass does not check its fields
+        return stored
+
+    def decode(self, key: bytes, stored: bytes) -> V:
+        """Raises ValueMismatch."""
+        try:
+            value: V = self._parse(stored)
+        except Exception as error:  # the type's own validators may raise anything
+            raise self._mismatch(key, error) from error
+        return value
+
+    def _mismatch(self, key: bytes, cause: Exception) -> ValueMismatch:
+        field, problem = _locate(cause)
+        place = f"field `{field}` of key" if field else "the value of key"
+        error = ValueMismatch(f"{place} {repr(key[:80])[1:]} does not fit {self._name}: {problem}")
+        error.key, error.field = key, field
+        return error
+
+    def entry(self, stored: Entry) -> Entry[V]:
+        return _TypedEntry(stored, stored.key, self)
+
+    def past(self, stored: PastVersion, key: bytes) -> PastVersion[V]:
+        return _TypedPastVersion(stored, key, self)
+
+    def change(self, stored: Change) -> Change[V]:
+        return _TypedChange(stored, stored.key, self)
+
+
+def _write_model(value: object) -> msgspec.Raw:
+    if not isinstance(value, _Model):
+        raise TypeError(f"JSON cannot hold a {type(value).__name__}")
+    return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True))
+
+
+def _read_model(kind: type, value: object) -> object:
+    """Convert a model inside another type, such as `list[Order]`."""
+    if not issubclass(kind, _Model):
+        raise TypeError(f"JSON cannot hold a {kind.__name__}")
+    return kind.model_validate_json(_encode(value))
+
+
+_encode = json.Encoder(enc_hook=_write_model, decimal_format="number").encode
+
+
+def _locate(error: BaseException) -> tuple[str, str]:
+    """Return the field that an error of msgspec or pydantic is about, such as `lines[0].price`, and the problem."""
+    problem, field = str(error), ""
+    if isinstance(error, msgspec.ValidationError):
+        if " - at `$" in problem:
+            problem, _, field = problem.removesuffix("`").rpartition(" - at `$")
+        if problem.startswith(("Object missing required field `", "Object contains unknown field `")):
+            field += "." + problem.split("`")[1]
+        error = error.__cause__ or error
+    if callable(errors := getattr(error, "errors", None)):  # pydantic's own text would quote the value
+        path: Sequence[int | str] = errors()[0]["loc"]
+        field += "".join([f"[{step}]" if isinstance(step, int) else f".{step}" for step in path])
+        problem = errors()[0]["msg"]
+    return field.removeprefix("."), problem
+
+
+class _Typed(Generic[V]):
+    """Has the fields of a stored result, except that `value` is decoded."""
+
+    def __init__(self, stored: Entry | PastVersion | Change, key: bytes, kind: ValueType[V]) -> None:
+        self._stored, self._key, self._type = stored, key, kind
+        for name in stored.__slots__:
+            if name != "value":
+                setattr(self, name, getattr(stored, name))
+
+    def __getattr__(self, name: str) -> V | None:
+        """Python calls this for a field that is not set yet."""
+        if name != "value":
+            raise AttributeError(f"a result has no attribute {name!r}")
+        value = None if self._stored.value is None else self._type.decode(self._key, self._stored.value)
+        setattr(self, name, value)
+        return value
+
+    @property
+    def text(self) -> str | None:
+        return None if self._stored.value is None else self._stored.value.decode()
+
+    def __repr__(self) -> str:
+        return repr(self._stored)
+
+
+class _TypedEntry(_Typed[V], Entry[V]):
+    pass
+
+
+class _TypedPastVersion(_Typed[V], PastVersion[V]):
+    pass
+
+
+class _TypedChange(_Typed[V], Change[V]):
+    pass
