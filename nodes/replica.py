@@ -323,6 +323,8 @@ class Replica:
             request.respond(outside(self.id))
         elif query.export:
             self._scans.export(query, on_page)
+        elif query.refreshed:
+            on_page(store.at_cuts.page(query, store.sizes.page))
         elif level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
             request.respond(held_by_another())
         elif query.erase is not None:

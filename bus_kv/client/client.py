@@ -47,6 +47,7 @@ from bus_kv.errors import (
     Forbidden,
     MalformedRequest,
     OutcomeUnknown,
+    PreconditionFailed,
     ShardUnavailable,
     from_body,
 )
@@ -336,6 +337,29 @@ class Client(Administration):
             TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms, request_id
         )
 
+    async def refresh(
+        self,
+        key: Text,
+        version: b.Version,
+        *,
+        ttl_ms: int,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        request_id: str | None = None,
+    ) -> Receipt:
+        """Keep a key for at least `ttl_ms` more milliseconds, if it still has this version.
+
+        Unlike `touch`, a refresh is no write: the key keeps its version, and no watch or history shows it. It never
+        shortens a TTL, and a key without one keeps none. It is acknowledged by a majority even at ONE. The receipt has
+        `version`, so its methods speak of the write that made it.
+
+        Raises PreconditionFailed if the key is absent, has expired or has another version.
+        """
+        check_kind("ttl_ms", ttl_ms, int)
+        condition = b.as_version(version)
+        self._require_kind(b.REFRESH)
+        return await self._write(b.REFRESH, as_key(key), None, keyspace, consistency, condition, ttl_ms, request_id)
+
     async def incr(
         self,
         key: Text,
@@ -356,6 +380,11 @@ class Client(Administration):
         )
         assert isinstance(count, Count)
         return count
+
+    def _require_kind(self, kind: int) -> None:
+        """Refuse an operation that the cluster's format lacks. The primary would refuse its whole batch."""
+        if self._session.map is not None:
+            b.require_kinds(self._session.map.format, bytes([kind]))
 
     async def _write_with_id(self, request_id: str, kind: int, body: Body, condition: Condition) -> Receipt:
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
@@ -419,6 +448,25 @@ class Client(Administration):
         names = [*map(as_bytes, as_many(keys))]
         return await self._submit_many(b.DELETE, names, [None] * len(names), keyspace, consistency)
 
+    async def refresh_many(
+        self,
+        versions: Mapping[Any, b.Version],
+        *,
+        ttl_ms: int,
+        consistency: str | None = None,
+        keyspace: str = "default",
+    ) -> list[bytes]:
+        """Refresh any number of keys, each at its version. Return those that are absent or have another version.
+
+        Other failures are as in `put_many`.
+        """
+        check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
+        wanted = {as_bytes(key): b.as_version(version) for key, version in versions.items()}
+        self._require_kind(b.REFRESH)
+        keys, ttls_ms = [*wanted], dict.fromkeys(wanted, ttl_ms)
+        outcomes = await self._submit_many(b.REFRESH, keys, [None] * len(keys), keyspace, consistency, ttls_ms, wanted)
+        return [key for key, outcome in zip(keys, outcomes, strict=True) if isinstance(outcome, BusKVError)]
+
     async def _submit_many(
         self,
         kind: int,
@@ -427,7 +475,9 @@ class Client(Administration):
         keyspace: str,
         consistency: str | None,
         ttls_ms: Mapping[bytes, int] | None = None,
+        versions: Mapping[bytes, b.Version] | None = None,
     ) -> list[Any]:
+        """Return the outcomes, or raise the first failure. A key that lacks its version in `versions` is no failure."""
         check_scope(keyspace, consistency)
         if keys:
             b.check_keys(keys)
@@ -450,6 +500,7 @@ class Client(Administration):
                     consistency,
                     ttls_ms,
                     trace,
+                    versions,
                 )
                 in_flight.append(chunk)
                 if end < len(keys):
@@ -464,7 +515,8 @@ class Client(Administration):
                         self._session.cancel_write(chunk.handles[i], keyspace, chunk.keys[i])
             raise
         for outcome in outcomes:
-            if isinstance(outcome, BusKVError):
+            is_refused = versions and type(outcome) is PreconditionFailed and "format" not in outcome.detail
+            if isinstance(outcome, BusKVError) and not is_refused:
                 raise _in_bulk(outcome)
         return outcomes
 

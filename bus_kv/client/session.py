@@ -127,7 +127,7 @@ class Session(Router):
         ttl_ms: int | None = None,
         trace: str = "",
     ) -> None:
-        """Queue a put, delete, incr or touch. `_deliver` receives `handle` and the outcome exactly once."""
+        """Queue a write of one key. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
             self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
             return
@@ -250,13 +250,15 @@ class Session(Router):
         level: str | None,
         ttls_ms: Mapping[bytes, int] | None,
         trace: str = "",
+        versions: Mapping[bytes, b.Version] | None = None,
     ) -> None:
-        """Queue many gets or unconditional writes. Keys within one stretch are appended in bulk."""
+        """Queue many gets or writes. Keys within one stretch are appended in bulk, unless they have options."""
         lane_kind = READS if kind == b.GET else WRITES
         lane = self._lane_for_key(lane_kind, min(keys), keyspace, level)
         _, end, last = self._last_stretch.get((lane_kind, keyspace, level), (b"", None, None))
         is_one_lane = self.map is None or (last is lane and (end is None or max(keys) < end))
-        if is_one_lane and not ttls_ms and self.outstanding + len(keys) <= self._outstanding_max:
+        is_plain = not (ttls_ms or versions)
+        if is_one_lane and is_plain and self.outstanding + len(keys) <= self._outstanding_max:
             self.outstanding += len(keys)
             self.dirty[lane] = None
             deadline_ns = now_ns + self.timeout_ns
@@ -267,7 +269,8 @@ class Session(Router):
                 self.get(key, handle, now_ns, keyspace, level, trace)
             else:
                 ttl_ms = ttls_ms.get(key) if ttls_ms else None
-                self.write(kind, key, value, handle, now_ns, keyspace, level, b.LEFT_OUT, ttl_ms, trace)
+                condition = versions[key] if versions else b.LEFT_OUT
+                self.write(kind, key, value, handle, now_ns, keyspace, level, condition, ttl_ms, trace)
 
     def _is_bulk(self, handle: Any) -> bool:
         return type(handle) is tuple and type(handle[0]) is not Collector

@@ -29,6 +29,7 @@ from bus_kv import knobs
 from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.commands import COMMANDS
+from bus_kv.protocol.format import require_format
 
 GET, PUT, DELETE, EXPIRE, DELETE_PREFIX = 0, 1, 2, 3, 4
 """Kinds of operation; commands.py adds more. Only primaries write EXPIRE and DELETE_PREFIX. A pair of DELETE_PREFIX
@@ -40,6 +41,8 @@ transactions.py."""
 GET_VERSION = 11
 """Reads only the version of a key or, if the key is absent, the position of the group's latest deletion. If two such
 reads agree, the key did not change between them."""
+REFRESH = 12
+"""Extends the TTL of the version in its condition. It makes no version, so it takes no seq and has no history."""
 
 KIND_NAMES = {
     GET: "get",
@@ -52,13 +55,14 @@ KIND_NAMES = {
     ABORT: "abort",
     TXN_STEP: "lock",
     GET_VERSION: "get_version",
+    REFRESH: "refresh",
 }
 KIND_NAMES |= {kind: command.name for kind, command in COMMANDS.items()}
 KINDS = {name: kind for kind, name in KIND_NAMES.items()}
-_CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, *COMMANDS])
+_CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH, *COMMANDS])
 """Kinds that a client may send."""
-_NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION])
-_GATHERED_KINDS = bytes([PUT, DELETE, *COMMANDS])
+_NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH])
+_GATHERED_KINDS = bytes([PUT, DELETE, REFRESH, *COMMANDS])
 """Kinds in a batch with a column of clients."""
 _READS = bytes([GET, GET_VERSION])
 _NO_WRITES = bytes([*_READS, CHECK, DECIDE])
@@ -70,10 +74,11 @@ FOUND, MISSING, UNANSWERED = 5, 6, 7
 REPEATED, UNDONE = 8, 9
 """Outcomes that appear only in the log. REPEATED: this identity was evaluated before, and the first result stands.
 UNDONE: another operation of the atomic batch was refused."""
+REFRESHED = 10
 
 APPLIED = (CREATED, REPLACED, DELETED)
 """Outcomes that change a key and use a seq."""
-WAS_FOUND = bytes([outcome in (FOUND, REPLACED, DELETED) for outcome in range(256)])
+WAS_FOUND = bytes([outcome in (FOUND, REPLACED, DELETED, REFRESHED) for outcome in range(256)])
 """Translation table: outcome -> whether the key existed."""
 OUTCOME_NAMES = {CREATED: "created", REPLACED: "replaced", DELETED: "deleted"}
 
@@ -386,8 +391,19 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
     check_keys(batch.keys)
     _check_values(batch, kinds, sizes.value)
     _check_identity(batch, count)
-    if batch.conditions or batch.ttls_ms or batch.traces or CHECK in kinds:
+    if batch.conditions or batch.ttls_ms or batch.traces or CHECK in kinds or REFRESH in kinds:
         _check_sparse(batch, count)
+
+
+_FIRST_FORMATS = {REFRESH: 2}
+"""The kinds of operation that a log of format 1 must not have."""
+
+
+def require_kinds(format: int, kinds: bytes) -> None:
+    """Raise PreconditionFailed if a cluster of this format lacks one of these kinds of operation."""
+    for kind, needed in _FIRST_FORMATS.items():
+        if kind in kinds:
+            require_format(format, needed, KIND_NAMES[kind])
 
 
 def may_share(kinds: bytes) -> bool:
@@ -418,13 +434,13 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
     _check_values(batch, kinds, 2**63)  # the primary has applied its own size limit
     if batch.client or batch.numbers or batch.clients:
         _check_identity(batch, count)
-    if batch.conditions or batch.ttls_ms or batch.traces or CHECK in batch.kinds:
+    if batch.conditions or batch.ttls_ms or batch.traces or CHECK in batch.kinds or REFRESH in batch.kinds:
         _check_sparse(batch, count)
 
 
-_WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, *[PUT] * 244])
-"""Translation table: kind -> its effect if applied, which is PUT, DELETE, or GET for none."""
-_WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 252])
+_WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, REFRESH, *[PUT] * 243])
+"""Translation table: kind -> its effect if applied, which is PUT, DELETE, REFRESH, or GET for none."""
+_WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 6, REFRESH, *[GET] * 245])
 """Translation table: outcome -> its effect, in the terms of `_WRITES`."""
 
 
@@ -505,7 +521,10 @@ def _check_clients(batch: Batch, count: int) -> None:
     if batch.client != "" or batch.indexes or batch.atomic or type(batch.numbers) is not list:
         raise MalformedRequest("a batch with clients has a list of numbers, and no client, indexes or atomic")
     if batch.kinds.translate(None, _GATHERED_KINDS):
-        raise MalformedRequest("a batch with clients has only put, delete, incr and touch")
+        raise MalformedRequest("a batch with clients has only writes of one key")
+
+
+REFRESH_IS_ALONE = "a refresh cannot be part of a transaction or of an atomic batch; send it separately"
 
 
 def _check_sparse(batch: Batch, count: int) -> None:
@@ -517,6 +536,11 @@ def _check_sparse(batch: Batch, count: int) -> None:
     if CHECK in batch.kinds:
         checks = [i for i, kind in enumerate(batch.kinds) if kind == CHECK]
         _require(batch.conditions.keys() >= {*checks}, "a check has no condition")
+    if REFRESH in batch.kinds:
+        _require(not (batch.atomic or TXN_STEP in batch.kinds), REFRESH_IS_ALONE)
+        own = [i for i, kind in enumerate(batch.kinds) if kind == REFRESH]
+        is_whole = all(map(batch.conditions.get, own)) and all(map(batch.ttls_ms.get, own))
+        _require(is_whole, "a refresh needs a version and a TTL")
     if batch.ttls_ms:
         _check_ttls(batch.ttls_ms, batch.kinds.translate(_WRITES))
     end = 0
@@ -527,7 +551,7 @@ def _check_sparse(batch: Batch, count: int) -> None:
 
 def _check_ttls(ttls_ms: dict[int, int], effects: bytes) -> None:
     are_inside = {*map(type, ttls_ms)} == {int} and min(ttls_ms) >= 0 and max(ttls_ms) < len(effects)
-    if not are_inside or {*map(effects.__getitem__, ttls_ms)} != {PUT}:
+    if not are_inside or {*map(effects.__getitem__, ttls_ms)} - {PUT, REFRESH}:
         raise MalformedRequest("a TTL must belong to a put")
     values = ttls_ms.values()
     for ttl_ms in {*values} if {*map(type, values)} == {int} else values:

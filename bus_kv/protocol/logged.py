@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.batch import APPLIED, TXN_STEP, Batch, check_logged, decode_batch
+from bus_kv.protocol.batch import APPLIED, REFRESHED, TXN_STEP, Batch, check_logged, decode_batch, expiries_ms
 from bus_kv.protocol.codec import Difference, TraceContext, shaped
 from bus_kv.protocol.commands import RETURNS_VALUE
 from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
@@ -53,6 +53,27 @@ def returned_values(logged: LoggedBatch) -> dict[int, bytes]:
         for i, (kind, outcome, value) in operations
         if value is not None and kind in RETURNS_VALUE and outcome in APPLIED
     }
+
+
+def logged_refreshes(batches: Iterable[LoggedBatch]) -> dict[bytes, int]:
+    """Return the keys that these batches have refreshed and not written since, each with its least `expires_at`."""
+    extended: dict[bytes, int] = {}
+    for logged in batches:
+        if extended or REFRESHED in logged.outcomes:
+            follow_refreshes(extended, logged)
+    return extended
+
+
+def follow_refreshes(extended: dict[bytes, int], logged: LoggedBatch) -> None:
+    """Add a batch to the result of `logged_refreshes`."""
+    batch = logged.batch
+    if REFRESHED not in logged.outcomes and extended.keys().isdisjoint(batch.keys):
+        return
+    for key, outcome, at_ms in zip(batch.keys, logged.outcomes, expiries_ms(batch, logged.time_ms), strict=True):
+        if outcome in APPLIED:
+            extended.pop(key, None)
+        elif outcome == REFRESHED and at_ms and at_ms > extended.get(key, 0):
+            extended[key] = at_ms
 
 
 class _Header(NamedTuple):

@@ -205,7 +205,7 @@ def result_of(batch: b.Batch, reply: b.BatchReply, i: int, shard: str, node: str
         if version is not None or outcome not in b.APPLIED:
             result["version"] = version and [*version]
         result["shard"], result["consistency"] = shard, batch.consistency
-        result["found"] = outcome in (b.REPLACED, b.DELETED)
+        result["found"] = bool(b.WAS_FOUND[outcome])
         return result
     result = {"key": batch.keys[i], "found": outcome == b.FOUND}
     if outcome == b.FOUND:

@@ -69,6 +69,8 @@ class ScanRequest:
     """The decoded cursor, (kind, position or key), until `locate` applies it."""
     export: tuple[b.Version, b.Version] | None = None
     """Read the records with versions in (after, until] as Arrow, in that order. The bounds are positions at once."""
+    refreshed: tuple[b.Version, b.Version] | None = None
+    """Read the TTLs that were refreshed in (after, until], where `until` is a recent cut. Bounds are as in `export`."""
     verb: str = field(default="scan", init=False)
 
     def to_wire(self) -> dict[str, object]:
@@ -83,7 +85,7 @@ class ScanRequest:
             "keys": self.keys and dict(zip(("start", "end"), self.keys, strict=True)),
             "consistency": self.consistency,
         }
-        return fields | {"export": self.export} if self.export else fields
+        return fields | given(export=self.export, refreshed=self.refreshed)
 
 
 @dataclass(slots=True)
@@ -207,7 +209,8 @@ class Body(TypedDict, total=False):
     reverse: bool
     keys_only: bool
     count_only: bool
-    export: tuple[b.Version, b.Version]
+    export: tuple[b.Version, b.Version] | None
+    refreshed: tuple[b.Version, b.Version] | None
     rows: bytes
     values: bool
     details: bool
@@ -262,7 +265,7 @@ def parse_cursor(cursor: str, reverse: bool) -> tuple[str, bytes]:
 
 def locate(request: ScanRequest, policy: str) -> None:
     """Convert the request's bounds to positions under this keyspace policy, and apply its cursor."""
-    if policy == "hash" and not request.export:
+    if policy == "hash" and not (request.export or request.refreshed):
         if request.start or request.end is not None:
             request.keys = request.start, request.end
         request.start, request.end = b"", None

@@ -84,7 +84,7 @@ class KeyFields(Fields):
                 batch.conditions[i] = None
         elif isinstance(self, IncrFields):
             value = str(self.by).encode()
-        if isinstance(self, PutFields | TouchFields | IncrFields) and self.ttl_ms:
+        if isinstance(self, PutFields | TouchFields | RefreshFields | IncrFields) and self.ttl_ms:
             batch.ttls_ms[i] = self.ttl_ms
         batch.kinds += b.KINDS[verb].to_bytes()
         batch.keys.append(self.key)
@@ -103,6 +103,11 @@ class PutFields(WriteFields):
 
 class TouchFields(WriteFields):
     ttl_ms: _TtlMs | None
+
+
+class RefreshFields(WriteFields):
+    if_version: _Version
+    ttl_ms: _TtlMs
 
 
 class IncrFields(WriteFields):
@@ -190,11 +195,14 @@ class PageFields(RangeFields):
     keys_only: bool = False
     count_only: bool = False
     export: tuple[_Version, _Version] | None = None
+    refreshed: tuple[_Version, _Version] | None = None
 
     def scan(self, keyspace: str, consistency: str | None) -> r.ScanRequest:
         start, end = self.bounds()
         if self.export:
             return r.ScanRequest(keyspace, "quorum", start, end, export=self.export)
+        if self.refreshed:
+            return r.ScanRequest(keyspace, "quorum", start, end, self.limit, refreshed=self.refreshed)
         flags = self.reverse, self.keys_only, self.count_only
         return r.ScanRequest(keyspace, consistency, start, end, self.limit, *flags)
 
@@ -207,6 +215,8 @@ class ScanFields(PageFields):
         request = self.scan(head.keyspace, head.consistency)
         if self.export and self != ScanFields(start=self.start, end=self.end, export=self.export):
             raise MalformedRequest("a scan with export takes only start and end")
+        if self.refreshed and (self.prefix or self.reverse or self.count_only):
+            raise MalformedRequest("a scan with refreshed takes only start, end, limit and cursor")
         if self.prefix:
             request.start = max(request.start, self.prefix)
             request.end = r.lower_end(request.end, r.prefix_end(self.prefix))
@@ -318,6 +328,7 @@ VERBS = {
     "put": Verb(PutFields, "operation", "write"),
     "delete": Verb(WriteFields, "operation", "write"),
     "touch": Verb(TouchFields, "operation", "write"),
+    "refresh": Verb(RefreshFields, "operation", "write"),
     "incr": Verb(IncrFields, "operation", "write"),
     "batch": Verb(BatchFields, "routed", "write"),
     "txn": Verb(TxnFields, "routed", "write"),
@@ -353,6 +364,8 @@ def parse_request(verb: str, body: dict[str, object], sizes: Sizes) -> r.Request
     request = _read(fields, VERBS[verb].fields, verb).request(head)
     if isinstance(request, r.DataRequest):
         b.check_values([value for value in request.batch.values if value is not None], sizes.value)
+        if request.batch.atomic and b.REFRESH in request.batch.kinds:
+            raise MalformedRequest(b.REFRESH_IS_ALONE)
         if len(request.batch) > sizes.operations:
             raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
     return request
@@ -430,7 +443,7 @@ def _read(fields: object, shape: type[Shape], what: str) -> Shape:
     if unknown and issubclass(shape, Fields):
         raise MalformedRequest(f"{what} has no field {unknown[0]!r}")
     if missing := re.search(r"missing required field `(\w+)`", problem):
-        article = "" if missing[1] in ("ops", "ttl_ms") else "a "
+        article = "" if missing[1] in ("ops", "ttl_ms", "if_version") else "a "
         raise MalformedRequest(f"{what} needs {article}{missing[1]}")
     name = re.split(r"\W", path)[0]
     advice = f"must be {_EXPECTED[name]}" if name in _EXPECTED else f"is invalid: {problem}"
@@ -464,7 +477,7 @@ def parse_shard_scan(body: object) -> r.ScanRequest:
     if scan.erase is not None:
         request.erase = parse_request_id(":".join(map(str, scan.erase)))
         prefix = request.start + (request.keys[0] if request.keys else b"")
-        if request.count_only or request.export or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
+        if request.count_only or request.export or request.refreshed or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
             raise MalformedRequest("erase takes a start that is a key, and no count_only or export")
         request.limit = min(request.limit, knobs.DELETE_PREFIX_KEYS_MAX)
     return request

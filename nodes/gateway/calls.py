@@ -1,4 +1,4 @@
-"""Plain requests of the verbs get, put, delete, incr and touch: from bodies to columns, and from results to bodies.
+"""Plain requests with one key, such as get and put: from bodies to columns, and from results to bodies.
 
 Each step runs over a whole column in C. A column is valid or not as a whole; `parse_request` explains a single body.
 """

@@ -19,8 +19,9 @@ from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRe
 from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, ShardUnavailable, WrongShard
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, split_batch
+from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, require_kinds, split_batch
 from bus_kv.protocol.codec import Codec, codec_of, context_in
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
 from bus_kv.protocol.requests import DataRequest, ScanRequest, ShardRequest, locate
@@ -102,6 +103,8 @@ class Gateway(Router):
                 scope.check(keyspaces, has_writes=calls.verb != "get")
             if not keyspaces <= node.map.keyspaces.keys():
                 raise no_keyspace("")
+            if node.map.format < FORMAT:  # the primary would refuse the other writes of the batch too
+                require_kinds(node.map.format, bytes(columns.kinds))
         except BusKVError:
             self._divide(calls, now_ns)
             return

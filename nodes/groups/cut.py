@@ -80,7 +80,10 @@ class Pauses(TimedComponent):
         if point is None:
             reply(Refused("it has not stopped"))
         else:
-            resumed = Resumed(point, pause.replica.store.ranges.end, node.map.map_version)
+            store = pause.replica.store
+            store.at_cuts.awaited.append(point[:2])
+            store.at_cuts.on_applied(store.applied)
+            resumed = Resumed(point, store.ranges.end, node.map.map_version)
 
             def on_confirmed(error: BusKVError | None) -> None:
                 reply(resumed if error is None else Refused(error.message.partition(";")[0]))

@@ -62,6 +62,7 @@ from bus_kv.protocol.codec import (
     shaped,
 )
 from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
 from bus_kv.protocol.replies import (
     BatchResults,
@@ -230,6 +231,8 @@ class Requests:
                     raise WrongShard(f"a batch with clients needs format {b.CLIENTS_FORMAT}; read the map")
                 if request.batch.atomic and not request.batch.is_bundle and request.raw:
                     request.deadline_ns += request.batch.extra_time_ns  # as its sender does
+            if node.map.format < FORMAT:
+                b.require_kinds(node.map.format, request.batch.kinds)
             if scope is not None:
                 scope.check_batch(request.batch)
             self._observe(group, keyspace, request)

@@ -10,19 +10,20 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
-from itertools import groupby, pairwise
+from itertools import groupby, pairwise, repeat
 from operator import attrgetter
 from typing import TypeAlias
 
-from msgspec import Struct, msgpack
+from msgspec import Struct, msgpack, structs
 
 from bus_kv.core.disk import HEAD, NEVER_MS
+from bus_kv.protocol.batch import Version
 from bus_kv.protocol.ranges import PREFIX_BYTES
 
 Head: TypeAlias = tuple[int, int, int, int, int]
 """The fields of HEAD: (value length, epoch, seq, expires_at or NEVER_MS, position in the cache or 0)."""
 
-LEAF_BYTES = 280
+LEAF_BYTES = 288
 """Memory of a leaf and its bound, without its keys and heads."""
 KEY_BYTES = 50
 """Approximate memory of a key in the index, beyond the length of its position."""
@@ -32,6 +33,7 @@ RETRY_MS = 200
 _SIZE = HEAD.size
 _FIELDS = _SIZE // 8
 _LENGTH, _EXPIRES_AT = 0, 3
+_NOT_REFRESHED = (0, 0)
 _encode, _decode = msgpack.Encoder().encode, msgpack.Decoder(list[bytes]).decode
 
 
@@ -43,6 +45,8 @@ class Leaf(Struct, gc=False):
     """The size of the keys and values, as in `Mark`."""
     expires_at: int
     """The earliest time at which a record expires, or NEVER_MS."""
+    refreshed: Version = _NOT_REFRESHED
+    """No key was refreshed after this position of the log."""
 
     @classmethod
     def of(cls, keys: list[bytes], heads: bytes) -> Leaf:
@@ -62,7 +66,7 @@ class Leaf(Struct, gc=False):
         return Leaf.of(keys[first:last], self.heads[first * _SIZE : last * _SIZE])
 
 
-def _column(heads: bytes, field: int) -> memoryview:
+def _column(heads: bytes | bytearray, field: int) -> memoryview:
     return memoryview(heads).cast("q")[field::_FIELDS]
 
 
@@ -77,6 +81,9 @@ class Index:
         """The memory of the index."""
         self._due: list[tuple[int, bytes]] = []
         """A heap of (log time, lower bound). A leaf with TTLs has an item that is due before its first expiry."""
+        self.extended: dict[bytes, int] = {}
+        """The refreshes that the heads may lack: the least `expires_at` of each key. A leaf takes its own when it is
+        due, so it is rebuilt once in a TTL, and not for each refresh."""
 
     # ---- reading ----
 
@@ -159,7 +166,7 @@ class Index:
         if leaf.expires_at != NEVER_MS:  # the first record to expire may have gone
             expires_at = min(_column(packed, _EXPIRES_AT), default=NEVER_MS)
         packed_keys = _encode(keys) if has_new_keys else leaf.packed_keys
-        self._leaves[at] = Leaf(packed_keys, packed, len(keys), data_bytes, expires_at)
+        self._leaves[at] = Leaf(packed_keys, packed, len(keys), data_bytes, expires_at, leaf.refreshed)
         self.bytes += len(packed_keys) + len(packed) - len(leaf.packed_keys) - len(leaf.heads)
         if expires_at < leaf.expires_at:
             self._schedule(expires_at, self._starts[at])
@@ -178,11 +185,36 @@ class Index:
         count = -(-len(keys) // self._leaf_keys_max) or 1
         cuts = [i * len(keys) // count for i in range(count + 1)]
         leaves = [Leaf.of(keys[low:high], heads[low * _SIZE : high * _SIZE]) for low, high in pairwise(cuts)]
+        refreshed = max([leaf.refreshed for leaf in self._leaves[first:end]])
+        for leaf in leaves:
+            leaf.refreshed = refreshed
         starts = [self._starts[first], *[keys[at] for at in cuts[1:-1]]]
         self.bytes += _memory_of(leaves) - _memory_of(self._leaves[first:end])
         self._starts[first:end], self._leaves[first:end] = starts, leaves
         for start, leaf in zip(starts, leaves, strict=True):
             self._schedule(leaf.expires_at, start)
+
+    # ---- refreshes ----
+
+    def note_refreshed(self, keys: Iterable[bytes], position: Version) -> None:
+        """Note that these keys may have been refreshed at a position of the log."""
+        for after in dict.fromkeys(map(bisect_right, repeat(self._starts), keys)):
+            self._leaves[after - 1].refreshed = position
+
+    def refreshed_leaves(self) -> list[tuple[bytes, Leaf]]:
+        """Return the leaves that may have a refreshed key, each with its lower bound."""
+        leaves = zip(self._starts, self._leaves, strict=True)
+        return [pair for pair in leaves if pair[1].expires_at != NEVER_MS and pair[1].refreshed != _NOT_REFRESHED]
+
+    def extend(self, key: bytes) -> None:
+        """Move the refreshes of the leaf that has `key` from `extended` into its heads."""
+        at = bisect_right(self._starts, key) - 1
+        leaf, heads = self._leaves[at], bytearray(self._leaves[at].heads)
+        times_ms = _column(heads, _EXPIRES_AT)
+        for i, at_ms in enumerate(map(self.extended.pop, leaf.keys, repeat(0))):
+            if at_ms > times_ms[i]:
+                times_ms[i] = at_ms
+        self._leaves[at] = structs.replace(leaf, heads=bytes(heads), expires_at=min(times_ms, default=NEVER_MS))
 
     # ---- expiry ----
 
@@ -200,6 +232,9 @@ class Index:
             start, leaf = self._starts[at], self._leaves[at]
             if start in examined:
                 continue
+            if leaf.expires_at <= time_ms and self.extended:
+                self.extend(start)
+                leaf = self._leaves[at]
             due_ms = leaf.expires_at
             if due_ms <= time_ms:
                 times_ms = _column(leaf.heads, _EXPIRES_AT)

@@ -107,12 +107,15 @@ class LockTable:
     # ---- queries ----
 
     def blocked(self, batch: Batch, attempt: str = "") -> list[int]:
-        """Return the indexes of the operations that conflict with a hold, ignoring the holds of `attempt`."""
+        """Return the indexes of the operations that conflict with a hold, ignoring the holds of `attempt`.
+
+        A refresh passes readers, whose versions it keeps. Otherwise the transactions under a lock could starve it.
+        """
         if not self.holds:
             return []
         blocked, blocked_keys = [], set()
         for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True)):
-            readers = () if kind in _READING else self._readers.get(key, ())
+            readers = () if kind in _READING or kind == b.REFRESH else self._readers.get(key, ())
             is_held = self.writers.get(key, attempt) != attempt or any(r != attempt for r in readers)
             # A get must see an earlier write of its batch, so it waits with that write.
             if (is_held or key in blocked_keys) and kind not in _NEVER_BLOCKED:

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bus_kv.core.machine import Span
 from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown
-from bus_kv.protocol.batch import APPLIED, Batch, BatchReply
+from bus_kv.protocol.batch import APPLIED, REFRESHED, Batch, BatchReply
 from bus_kv.protocol.codec import Codec
 from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.requests import ShardRequest
@@ -99,7 +99,7 @@ def mark_quorum_only(reply: BatchReply, reason: str) -> BatchReply:
     """Report CONSISTENCY_NOT_MET for each applied write, because ALL needs every member (R4)."""
     for i, outcome in enumerate(reply.outcomes):
         version = reply.version(i)
-        if outcome in APPLIED and version is not None:
+        if (outcome in APPLIED or outcome == REFRESHED) and version is not None:
             message = f"committed at quorum; {reason}"
             failure = ConsistencyNotMet(message, met="quorum", version=list(version))
             reply.failures[i] = failure.to_body()

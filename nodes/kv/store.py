@@ -30,7 +30,15 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, Sizes, split_batch
 from bus_kv.protocol.codec import TraceContext, shaped
 from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
+from bus_kv.protocol.logged import (
+    LoggedBatch,
+    follow_refreshes,
+    logged_in,
+    logged_refreshes,
+    read_write,
+    seqs_taken,
+    write_record,
+)
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange, checked_change, token_range
 from nodes.kv import write
@@ -50,8 +58,9 @@ from nodes.kv.ownership import (
 )
 from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
+from nodes.kv.refresh import ExpiriesAtCuts
 from nodes.kv.request import Request
-from nodes.kv.table import UNKNOWN, Known, Table, Writes, expires_at_of, is_expired
+from nodes.kv.table import UNKNOWN, Known, Table, Writes, expires_at_of, extend, is_expired
 from nodes.kv.write import Evaluation, Evaluator
 from nodes.memory import Budget
 
@@ -105,6 +114,8 @@ class _Uncommitted(Struct):
     first: int
     last: int = 0
     writes: Writes = {}
+    extended: dict[bytes, int] = {}
+    """The result of `logged_refreshes`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -164,6 +175,7 @@ class Store:
         """The applied and the flushed seq when the dedup window was last brought within its limits."""
         self.key_sample = KeySample()
         self.recent = Recent(knobs.watch_buffer_bytes)
+        self.at_cuts = ExpiriesAtCuts(self.table, clock)
         self._imports = Imports(self.table, self.ranges, self.recent)
         self._origins = mark.origins
         self.operations = self.cache_misses = 0
@@ -296,6 +308,10 @@ class Store:
         is_plain = only_puts and not (seen or self.locks or batch.conditions or self.is_full)
         if is_plain and not (batch.clients and has_copies(batch)):
             return write.evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
+        only_refreshes = batch.kinds.count(b.REFRESH) == len(records)
+        is_plain = only_refreshes and not (seen or self.locks.end.writers or (batch.clients and has_copies(batch)))
+        if is_plain and (evaluation := write.evaluate_refreshes(batch, records)):
+            return evaluation
         position = epoch, first, self.log.clock_ms
         return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.is_full).evaluate()
 
@@ -312,6 +328,11 @@ class Store:
         for turn in self._uncommitted:  # oldest first
             if not turn.writes.keys().isdisjoint(keys):
                 records = [*map(turn.writes.get, keys, records)]
+            if turn.extended and not turn.extended.keys().isdisjoint(keys):
+                times_ms = map(turn.extended.get, keys)
+                records = [
+                    extend(r, ms) if ms and type(r) is tuple else r for r, ms in zip(records, times_ms, strict=True)
+                ]
         return records, is_hot
 
     # ---- step 2: append to the log ----
@@ -343,6 +364,8 @@ class Store:
             self._has_written = True
         turn = self._uncommitted[-1]
         turn.last = self._remembered
+        if turn.extended or b.REFRESHED in logged.outcomes:
+            follow_refreshes(turn.extended, logged)
         if turn.writes:
             turn.writes |= evaluation.writes
         else:
@@ -435,13 +458,15 @@ class Store:
             origins=self._origins,
         )
         self.flusher.add(committed, self._clock())
+        if self.at_cuts.awaited:
+            self.at_cuts.on_applied(entry.last)
 
     def _apply_batches(self, batches: list[LoggedBatch], entry: LogEntry) -> None:
         turn = self._uncommitted[0] if self._uncommitted else None
         if turn and (turn.first, turn.last) == (entry.first, entry.last):
-            writes = turn.writes  # the primary has computed them in step 1
+            writes, extended = turn.writes, turn.extended  # the primary has computed them in step 1
         else:
-            writes = write.logged_writes(*batches)
+            writes, extended = write.logged_writes(*batches), logged_refreshes(batches)
         keys = data_bytes = 0
         for logged in batches:
             if logged.first > self._remembered:
@@ -456,12 +481,15 @@ class Store:
         if self._imports.run:
             self._imports.note_writes(writes)
         self.table.apply(writes, batches, keys, data_bytes)
+        if extended:
+            self.table.refresh(extended, (entry.epoch, entry.last))
 
     def rollback(self, reason: str) -> None:
         """Forget uncommitted writes and fail parked requests. The writes return through `apply` if they do commit."""
         self.ranges.rollback()
         self._dedup.forget_after(self.applied)
         self.locks.rollback()
+        self.at_cuts.awaited.clear()
         self._remembered = self.applied
         self._uncommitted.clear()
         self._has_written = False
@@ -489,13 +517,15 @@ class Store:
 
     def next_deadline_ns(self) -> int:
         parked_ns = min(map(_deadline_of, self._parked), default=NEVER_NS)
-        return min(parked_ns, self.flusher.next_ns(), self.indexer.retry_ns)
+        return min(parked_ns, self.flusher.next_ns(), self.indexer.retry_ns, self.at_cuts.next_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         if late := [p for p in self._parked if p.request.deadline_ns <= now_ns]:
             self._fail_parked(late, self.unavailable("its disk does not respond"))
         if self.indexer.retry_ns <= now_ns:
             self.indexer.read_on()
+        if self.at_cuts.next_ns <= now_ns:
+            self.at_cuts.drop_unused()
 
     def share_with(self, replicas: int, cache_bytes: int) -> None:
         """Divide the node's cache and its other limits equally among this many replicas."""

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from itertools import cycle, islice
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 from bus_kv.core.disk import HEAD, NEVER_MS, Ended, Mark, Record, Unread
-from bus_kv.protocol.batch import CREATED, DELETED
+from bus_kv.protocol.batch import CREATED, DELETED, Version
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
@@ -27,6 +27,8 @@ Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
 """A record, with or without its value."""
 Writes: TypeAlias = dict[bytes, Record | None]
 """The newest record of each key. None marks a deleted key."""
+
+Value = TypeVar("Value", bound=bytes | Unread)
 
 
 class Unindexed(Enum):
@@ -109,6 +111,8 @@ class Table:
         length, epoch, seq, expires_at, position = head
         if (value := self._cache.get(position, length)) is None:
             return self.record_of(key, head)
+        if key in self._index.extended:
+            expires_at = max(expires_at, self._index.extended[key])
         record = value, epoch, seq, None if expires_at == NEVER_MS else expires_at
         if next(self._admissions):
             self.hot[key] = record
@@ -124,10 +128,13 @@ class Table:
         if hot := self.hot.get(key):
             return hot
         length, epoch, seq, expires_at, position = head
-        value = self._cache.get(position, length)
+        if key in self._index.extended:
+            expires_at = max(expires_at, self._index.extended[key])
+        value: bytes | Unread | None = self._cache.get(position, length)
         for layer in (self.dirty, self.frozen, self.loaded) if value is None else ():
             if (record := layer.get(key)) and record[1:3] == (epoch, seq):
-                return record
+                value = record[0]  # the TTL may have been refreshed since
+                break
         return Unread(length) if value is None else value, epoch, seq, None if expires_at == NEVER_MS else expires_at
 
     def apply(self, writes: Writes, logged: Sequence[LoggedBatch], keys: int, data_bytes: int) -> None:
@@ -135,6 +142,9 @@ class Table:
         self.keys += keys
         self.data_bytes += data_bytes
         self.dirty.update(writes)
+        if extended := self._index.extended:
+            for key in filter(extended.__contains__, writes):
+                del extended[key]
         for batch in logged:
             if batch.batch.ttls_ms:
                 times_ms = filter(None, map(expires_at_of, filter(None, writes.values())))
@@ -149,6 +159,22 @@ class Table:
         if len(self._urgent) >= 2 * STEP_KEYS:
             self.index()
 
+    def refresh(self, extended: dict[bytes, int], position: Version) -> None:
+        """Apply the `logged_refreshes` of the entry that ends at `position`, after its writes."""
+        index, hot = self._index, self.hot
+        for key, at_ms in extended.items():
+            if at_ms > index.extended.get(key, 0):
+                index.extended[key] = at_ms
+                if record := hot.get(key):
+                    hot[key] = extend(record, at_ms)
+        index.note_refreshed(extended, position)
+        # The disk may give an unindexed key its old TTL, so such a key stays.
+        excess = len(index.extended) - self._hot_bytes_max // RECORD_BYTES
+        for key in [*islice(index.extended, min(excess, 2 * len(extended)))] if excess > 0 else ():
+            if key in index.extended and not self.unindexed.has(key):
+                index.extend(key)
+                index.extended.pop(key, None)  # if the index lacks the key, `hot` has its record
+
     def learn(self, records: Mapping[bytes, Known | None]) -> None:
         """Add what a lookup has found. A key that was written meanwhile keeps its newer record (F3)."""
         whole: dict[bytes, Any] = {}
@@ -159,7 +185,7 @@ class Table:
             if known is UNKNOWN:
                 heads[key] = record
             elif is_whole and known and record and known[1:3] == record[1:3]:
-                whole[key] = record
+                whole[key] = record[0], *known[1:]
         self._write_index(heads)
         self._keep(whole)
 
@@ -225,14 +251,18 @@ class Table:
         self._catch_up([*filter(self._behind.__contains__, keys)])  # an overwrite may have removed the TTL
         return keys
 
-    def fill(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes) -> None:
-        """Index the unindexed tokens [start, end), for which the disk had these ascending keys and packed heads."""
+    def fill(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes, position: Version) -> None:
+        """Index the unindexed tokens [start, end), for which the disk had these ascending keys and packed heads.
+
+        The disk does not tell when a key was refreshed, so all count as refreshed at `position`, the applied one.
+        """
         newer = dict.fromkeys(self._absent.intersection(keys) if self._absent else (), b"")
         for _, _, leaf in self._index.leaves(start, end):
             newer |= {key: HEAD.pack(*head) for key, head in leaf.items()}
         total_bytes = self.index_bytes
         self._index.replace(start, end, keys, heads)
         self._index.update(newer)
+        self._index.note_refreshed(keys, position)
         self._expected_bytes = max(total_bytes - self._index.bytes, 0)
         self.unindexed -= Ranges([start, end])
         if not self.unindexed:
@@ -248,6 +278,8 @@ class Table:
         for key in gone:
             self._behind.pop(key, None)
             self._urgent.pop(key, None)
+        for key in [*filter(lost.has, self._index.extended)]:
+            del self._index.extended[key]
         for start, end in lost.pairs:
             self._index.replace(start, end, [], b"")
         self.unindexed -= lost
@@ -304,6 +336,12 @@ class Table:
         flushed, self.frozen = self.frozen, {}
         self.flushes += 1
         return flushed
+
+
+def extend(record: tuple[Value, int, int, int | None], at_ms: int) -> tuple[Value, int, int, int | None]:
+    """Return the record after a refresh until `at_ms`. A refresh never shortens a TTL, and gives none."""
+    value, epoch, seq, expires_at = record
+    return record if expires_at is None or expires_at >= at_ms else (value, epoch, seq, at_ms)
 
 
 def is_expired(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended]) -> bool:

@@ -32,7 +32,7 @@ from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.locks import LockTable, head_count, held_by_another
 from nodes.kv.read import fit_values
-from nodes.kv.table import Known, Writes
+from nodes.kv.table import Known, Writes, extend
 
 SETTLE_BYTES = KEY_BYTES_MAX + 1024
 """Space reserved in the record of a hold, because the record that settles it may have a longer key and step."""
@@ -68,6 +68,15 @@ def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, f
     return Evaluation(writes, outcomes, added, BatchReply(outcomes, epoch, first))
 
 
+def evaluate_refreshes(batch: Batch, records: list[Known | None]) -> Evaluation | None:
+    """Evaluate new refreshes in bulk. Return None if one of them has to be refused."""
+    versions = [record and record[1:3] for record in records]
+    if versions != [*map(batch.conditions.get, range(len(records)))]:
+        return None
+    outcomes, (epochs, seqs) = bytes([b.REFRESHED]) * len(records), map(list, zip(*versions, strict=True))
+    return Evaluation({}, outcomes, 0, BatchReply(outcomes, epochs, seqs))
+
+
 class Evaluator:
     """Evaluates one batch: conditions, TTLs, deletes, gets, commands, transactions and repeats."""
 
@@ -97,6 +106,7 @@ class Evaluator:
         self._evaluated: dict[tuple[str, int], int] = {}
         """If the batch has copies: the operation that has used each identity."""
         self.writes: Writes = {}
+        self._refreshed: dict[bytes, Known] = {}
         self.logged = bytearray([b.REPEATED]) * count
         """The outcomes for the log. The attributes below are the columns of the reply."""
         self.outcomes = bytearray(count)
@@ -154,6 +164,8 @@ class Evaluator:
                 self.logged[i] = self.outcomes[i]
             elif kind in _NO_WRITE:
                 self._evaluate_no_write(i, kind)
+            elif kind == b.REFRESH:
+                self._evaluate_refresh(i)
             else:
                 self._evaluate_write(i, kind)
         if batch.atomic and self.failures and not self.seen:
@@ -181,6 +193,8 @@ class Evaluator:
             self.outcomes[i] = self.logged[i] = b.ABSENT
             return
         self.seq += 1
+        if self._refreshed:
+            self._refreshed.pop(key, None)
         if kind == b.DELETE:
             self.writes[key], outcome = None, b.DELETED
         else:
@@ -195,7 +209,18 @@ class Evaluator:
         elif kind != b.CHECK or self._check_condition(i, self._latest(self.batch.keys[i])):
             self.outcomes[i] = self.logged[i] = b.MISSING
 
+    def _evaluate_refresh(self, i: int) -> None:
+        """Decide a refresh. Its effect follows from the log record: see `logged_refreshes`."""
+        key = self.batch.keys[i]
+        record = self._latest(key)
+        if self._check_condition(i, record) and record:
+            self._refreshed[key] = extend(record, b.expiry_ms(self.batch.ttls_ms[i], self.time_ms))
+            self.logged[i] = b.REFRESHED
+            self._set_result(i, (record[1], record[2]), b.REFRESHED)
+
     def _latest(self, key: bytes) -> Known | None:
+        if key in self._refreshed:
+            return self._refreshed[key]
         return self.writes[key] if key in self.writes else self.before[key]
 
     def _check_condition(self, i: int, record: Known | None) -> bool:
@@ -370,6 +395,8 @@ class Evaluator:
             self._set_result(i, first.version, first.outcome)
             if first.returned is not None:
                 self.returned[i] = first.returned
+        elif first.outcome == b.REFRESHED:  # the digest covers the condition
+            self._set_result(i, batch.conditions.get(i) or (self.epoch, 0), b.REFRESHED)
         elif first.outcome == b.FOUND and not is_abort:
             self._repeat_get(i, first)
         else:
@@ -497,6 +524,8 @@ def logged_writes(*batches: LoggedBatch) -> Writes:
     for logged in batches:
         batch, seq = logged.batch, logged.first
         puts = logged.outcomes.count(b.CREATED) + logged.outcomes.count(b.REPLACED)
+        if not (puts or b.DELETED in logged.outcomes):
+            continue
         if puts == len(batch.keys):
             writes |= _plain_writes(batch, logged.epoch, seq, logged.time_ms)
             continue

@@ -1,4 +1,4 @@
-"""Reads the records that a keyspace had at a cut, as Arrow tables (DESIGN.md, "The export")."""
+"""Reads the records and the refreshed TTLs that a keyspace had at a cut (DESIGN.md, "The export", "Refreshes")."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from bus_kv.client.client import Client
-from bus_kv.client.queries import EXPORT
+from bus_kv.client.queries import EXPORT, SCAN, pages
+from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from bus_kv.protocol.replies import ExportReply
+from bus_kv.protocol.replies import ExportReply, ScanItem
 from bus_kv.protocol.requests import given
-from bus_kv.protocol.watch import BEGINNING, Cursor
+from bus_kv.protocol.watch import BEGINNING, Cursor, point_at
+from bus_kv.protocol.watch import cut as divided
 
 IN_FLIGHT_MAX = 3
 
@@ -62,3 +64,16 @@ async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
         for call in in_flight:
             call.cancel()
         await asyncio.gather(*in_flight, return_exceptions=True)
+
+
+async def refreshed(db: Client, keyspace: str, since: Cursor, cut: Cursor) -> AsyncGenerator[list[ScanItem]]:
+    """Yield pages with the keys that were refreshed between two cuts, as they were at the second. Raises BusKVError.
+
+    Raises PreconditionFailed if a primary no longer knows that cut.
+    """
+    for start, end, point in divided(cut.segments, [segment.start for segment in since.segments]):
+        after, until = (point_at(since.segments, start) or BEGINNING)[:2], (point or BEGINNING)[:2]
+        if after < until:
+            fields = given(keyspace=keyspace, start=start[PREFIX_BYTES:], end=end[PREFIX_BYTES:] or None)
+            async for page in pages(db.call, SCAN, fields | given(refreshed=(after, until)), None, SCAN_LIMIT_MAX):
+                yield page["items"]

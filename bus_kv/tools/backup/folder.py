@@ -52,7 +52,10 @@ class Damaged(BackupError):
 
 
 class BackupRow(NamedTuple):
-    """A change of a key. A value from the export of a full backup has no `time`."""
+    """A change of a key. A value from the export of a full backup has no `time`.
+
+    A row whose `op` is "refresh" has no value and no time. It raises the `expires_at` of the version that it names.
+    """
 
     key: bytes
     value: bytes | None

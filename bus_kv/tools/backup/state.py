@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from bus_kv.tools.backup.folder import BackupError, Damaged, DataFile, Folder, Manifest
+from bus_kv.tools.backup.folder import BackupError, BackupRow, Damaged, DataFile, Folder, Manifest, rows_of
 
 
 class Verified(NamedTuple):
@@ -42,10 +42,17 @@ def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
 
     The rows are read from the newest to the oldest, so the first row of a key decides. The export of a full backup
     comes before all changes, and has each key once. So only the keys that have changed since then are kept in memory.
+    Refreshes follow the changes of their backup, so they are known before the rows that they extend.
     """
     later: dict[bytes, tuple[int, int]] = {}
+    refreshed: dict[tuple[bytes, int, int], int] = {}
     for file in chain:
         rows = folder.read_table(file)
+        is_refresh = pc.equal(rows["op"], "refresh")
+        for row in rows_of(rows.filter(is_refresh).select(BackupRow._fields)):
+            version = row.key, row.epoch, row.seq
+            refreshed[version] = max(row.expires_at or 0, refreshed.get(version, 0))
+        rows = rows.filter(pc.invert(is_refresh))
         changes, records = rows.filter(pc.is_valid(rows["time"])), rows.filter(pc.is_null(rows["time"]))
         columns = [changes[name].to_pylist() for name in ("key", "op", "epoch", "seq")]
         current = []
@@ -57,7 +64,18 @@ def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
             later[key] = epoch, seq
         if later and records.num_rows:
             records = records.filter(pc.invert(pc.is_in(records["key"], pa.array([*later], pa.binary()))))
-        yield pa.concat_tables([records, changes.take(pa.array(current[::-1], pa.int64()))])
+        yield _extended(pa.concat_tables([records, changes.take(pa.array(current[::-1], pa.int64()))]), refreshed)
+
+
+def _extended(rows: Any, refreshed: dict[tuple[bytes, int, int], int]) -> Any:
+    """Return the rows with the `expires_at` of their refreshes."""
+    times = rows["expires_at"]
+    if not refreshed or times.null_count == len(times):
+        return rows
+    versions = zip(*[rows[name].to_pylist() for name in ("key", "epoch", "seq")], strict=True)
+    raised = pa.array([refreshed.get(version, 0) for version in versions], pa.int64())
+    times = pc.max_element_wise(times.cast(pa.int64()), raised, skip_nulls=False).cast(times.type)
+    return rows.set_column(rows.column_names.index("expires_at"), "expires_at", times)
 
 
 def verify(folder: Folder, ids: Collection[str], advance: Callable[[int, int], None]) -> Verified:

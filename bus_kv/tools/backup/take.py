@@ -14,13 +14,14 @@ from typing import Any
 import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.client.watch import Change
-from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, UnknownVerb
+from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, PreconditionFailed, UnknownVerb
 from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.admin_replies import TakenCut
+from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
-from bus_kv.tools.backup.export import export
+from bus_kv.tools.backup.export import export, refreshed
 from bus_kv.tools.backup.folder import (
     BackupError,
     BackupRow,
@@ -40,6 +41,8 @@ FILE_BYTES, FILE_ROWS = 32 << 20, 250_000
 """Size of a file before compression. A file is held in memory while it is written or read."""
 RESTARTS_MAX = 3
 CUT_PATIENCE_S = 60.0
+NEW_CUTS_MAX, NEW_CUT_PAUSE_S = 150, 5.0
+"""Cuts that a failover, a move or a restart may spoil. The pauses between them add up to ten minutes."""
 AHEAD_MS_MAX = 60_000
 """A backup is dated at most this far ahead of the local clock, because all later ones get later dates."""
 
@@ -60,6 +63,8 @@ class _KeyspaceProgress:
     size: int = 0
     """The Arrow tables for the next file, and their totals."""
     files: list[DataFile] = field(default_factory=list)
+    refreshes: list[DataFile] = field(default_factory=list)
+    """They follow `files` in the manifest."""
 
 
 class Backup:
@@ -69,7 +74,7 @@ class Backup:
         self._db, self._folder, self._note = db, folder, note
         self._advance: Callable[[int], None] = lambda _rows: None
         self._run = secrets.token_hex(8)
-        self._file_count = self._row_count = 0
+        self._file_count = self._row_count = self._new_cuts = 0
         self._wanted: Collection[str] = ()
         self._is_forced = False
         self._previous: Manifest | None = None
@@ -146,6 +151,8 @@ class Backup:
         """Do the scans that are due, or else read the changes up to the cut (B3). Return False for a new cut."""
         streams = [*self._streams.values()]
         unscanned = [stream for stream in streams if not (stream.continues or stream.is_scanned)]
+        if not (unscanned or await self._read_refreshes(streams)):
+            return False
         for stream in unscanned or streams:
             try:
                 await (self._scan(stream) if unscanned else self._read_changes(stream))
@@ -169,6 +176,29 @@ class Backup:
             async for records in tables:
                 await self._add(stream, table_of_records(stream.keyspace, records))
         stream.is_scanned = True
+
+    async def _read_refreshes(self, streams: list[_KeyspaceProgress]) -> bool:
+        """Read the TTLs at the cut (B8), which primaries keep only for a minute. Return False for a new cut."""
+        for stream in streams:
+            name, own = stream.keyspace, _KeyspaceProgress(stream.keyspace, "", None, 0, files=stream.refreshes)
+            since, until = Cursor.decode(stream.cursor), Cursor.decode(self._cut.keyspaces[name].cursor)
+            try:
+                async for items in refreshed(self._db, name, since, until):
+                    rows = [
+                        BackupRow(item["key"], None, "refresh", *as_version(item["version"]), item["expires_at"], None)
+                        for item in items
+                    ]
+                    await self._add(own, table_of_changes(name, rows))
+            except KeyspaceUnknown:
+                return False
+            except PreconditionFailed as error:
+                self._new_cuts += 1
+                if self._new_cuts > NEW_CUTS_MAX:
+                    raise BackupError(f"no cut lasts: {error.message.partition(';')[0]}; try it later") from None
+                await asyncio.sleep(min(0.1 * self._new_cuts, NEW_CUT_PAUSE_S))
+                return False
+            await self._write(own)
+        return True
 
     async def _read_changes(self, stream: _KeyspaceProgress) -> None:
         name, text = stream.keyspace, self._cut.keyspaces[stream.keyspace].cursor
@@ -215,11 +245,13 @@ class Backup:
             stream.files.append(await asyncio.to_thread(self._folder.write_tables, path, tables))
 
     async def _discard(self, keyspace: str) -> None:
-        for file in self._streams.pop(keyspace).files:
+        stream = self._streams.pop(keyspace)
+        for file in stream.files + stream.refreshes:
             await asyncio.to_thread(self._folder.delete_file, file.path)
 
     def _saved(self, id: str, stream: _KeyspaceProgress) -> Saved:
-        at_cut, size = self._cut.keyspaces[stream.keyspace], sum(f.bytes for f in stream.files)
+        at_cut, files = self._cut.keyspaces[stream.keyspace], stream.files + stream.refreshes
+        size = sum(file.bytes for file in files)
         previous, base, chain = None, id, Chain(1, size, 0)
         if stream.continues and self._previous:
             previous, base, old = self._previous.id, stream.continues.base, stream.continues.chain
@@ -231,7 +263,7 @@ class Backup:
             shards=at_cut.shards,
             split_at=at_cut.split_at,
             cursor=at_cut.cursor,
-            files=stream.files,
+            files=files,
             previous=previous,
             base=base,
             chain=chain,

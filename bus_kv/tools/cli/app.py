@@ -95,6 +95,7 @@ _COMMANDS: list[Command] = [
     data.delete,
     data.incr,
     data.touch,
+    data.refresh,
     data.scan,
     data.batch,
     load.load,

@@ -1,4 +1,4 @@
-"""Commands that read and write keys: get, put, delete, incr, touch, scan, batch."""
+"""Commands that read and write keys: get, put, delete, incr, touch, refresh, scan, batch."""
 
 from __future__ import annotations
 
@@ -182,6 +182,25 @@ async def touch(
     return OK if reply["found"] else FAILED
 
 
+async def refresh(
+    call: Call,
+    key: Key,
+    ttl: Ttl = None,
+    ttl_ms: TtlMs = None,
+    if_version: IfVersion = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+) -> None:
+    """Extend the TTL of a key that has a given version. The version stays, and no watch or history shows it.
+
+    - `bus-kv refresh session/42 --if-version 1,7 --ttl 30m`
+    """
+    fields = _fields(key, keyspace, consistency) | given(ttl_ms=_ttl_ms(ttl, ttl_ms)) | (if_version or {})
+    if not fields.keys() >= {"ttl_ms", "if_version"}:
+        raise MalformedRequest("a refresh needs --if-version and --ttl; `bus-kv get KEY --json` shows the version")
+    _print_receipt(call, "refreshed", await _write(call, "refresh", fields, None))
+
+
 async def scan(
     call: Call,
     start: Annotated[str | None, typer.Option(help="start of the range, inclusive")] = None,
@@ -277,6 +296,7 @@ async def batch(
     - {"op":"put","key":"a","value":"1"}, optionally with if_absent and ttl_ms
     - {"op":"delete","key":"a"}
     - {"op":"touch","key":"a","ttl_ms":60000}
+    - {"op":"refresh","key":"a","if_version":[1,7],"ttl_ms":60000}
     - {"op":"incr","key":"a","by":1}, optionally with ttl_ms
 
     All writes accept if_version; null requires the key to be absent. Use key_b64 and value_b64 for base64.
@@ -314,6 +334,7 @@ def _batch_row(operation: Body, result: OperationOutcome) -> list[object]:
     if "code" in result:
         return [op, key, f"{result['code']}: {result['message']}", None]
     words = {"put": ("created", "replaced"), "delete": ("was absent", "deleted"), "touch": ("is absent", "touched")}
+    words["refresh"] = ("", "refreshed")
     outcome = words[op][result["found"]] if op in words else result.get("value", "is absent")
     return [op, key, outcome, version_text(result.get("version"))]
 

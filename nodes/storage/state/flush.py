@@ -22,7 +22,7 @@ from bus_kv.core.disk import Flush, Load, Mark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor, split_context
-from bus_kv.protocol.logged import LoggedBatch, applied_count, returned_values, seqs_taken
+from bus_kv.protocol.logged import LoggedBatch, applied_count, logged_refreshes, returned_values, seqs_taken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.transactions import Step, step_of
 from nodes.storage.schema import (
@@ -62,6 +62,7 @@ def _run(value: Any) -> Any:
 
 _NEWEST = pa.schema({"seq": pa.int64()})
 _REPLACED = pa.schema({"key": pa.binary()})
+_EXTENDED = pa.schema({"key": pa.binary(), "expires_at": pa.int64()})
 _TRACES = pa.schema(
     {"epoch": pa.int64(), "seq": pa.int64(), "time_ms": pa.int64(), "key": pa.binary(), "trace_id": pa.string()}
 )
@@ -171,6 +172,7 @@ class FlushWriter:
         self._sources = {
             "newest": _Source(_NEWEST),
             "replaced": _Source(_REPLACED),
+            "extended": _Source(_EXTENDED),
             "operations": _Source(_OPERATIONS),
             "requests": _Source(_REQUESTS),
             "rolled_back": _Source(_OPERATIONS),
@@ -186,12 +188,13 @@ class FlushWriter:
         done, records = flush.batches, flush.records
         undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
         newest = [record[2] for record in records.values() if record is not None]
-        operations = _operations(done)
+        operations, extended = _operations(done), logged_refreshes(done)
         # Only a key that the flush replaces or deletes can have a row already.
         replaced = pc.unique(operations["key"].filter(pc.not_equal(operations["outcome"], b.CREATED)))
         rows = {
             "newest": _table(_NEWEST, [newest]),
             "replaced": _table(_REPLACED, [replaced]),
+            "extended": _table(_EXTENDED, [[*extended], [*extended.values()]]),
             "operations": operations,
             "requests": _requests(done),
             "txns": _txns(done),
@@ -223,6 +226,7 @@ class FlushWriter:
             self._delete_replaced(segment, flush.mark.keys)
             insert = _INSERT.format(space=segment.space, is_own=_is_own(segment), value=self._stored_value)
             written += self._execute("newest", insert)
+            self._extend(segment, flush.mark.keys)
             self._write_history(flush, scope.number, segment)
         newest = self._sources["newest"].rows.num_rows
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
@@ -255,14 +259,26 @@ class FlushWriter:
 
     def _delete_replaced(self, segment: StateSegment, keys: int) -> None:
         """Delete the old records. An update in place would make the next checkpoint rewrite all their row groups."""
-        replaced, table = self._sources["replaced"].rows["key"], segment.table
-        if len(replaced) * ROWS_PER_LOOKUP >= keys:
-            own = f"(FROM replaced WHERE {_is_own(segment)}) AS own"
-            self._execute("replaced", f"DELETE FROM {table} USING {own} WHERE {table}.key = own.key")
+        table = segment.table
+        for wanted in self._find("replaced", segment, keys):
+            self._cursor.execute(f"DELETE FROM {table} WHERE {wanted}")
+
+    def _extend(self, segment: StateSegment, keys: int) -> None:
+        """Write the refreshes. They are updates in place, which rewrite neither values nor the index of the keys."""
+        later = "(SELECT key AS name, expires_at AS at_ms FROM extended)"
+        for wanted in self._find("extended", segment, keys):
+            update = f"UPDATE {segment.table} SET expires_at = at_ms FROM {later}"
+            self._cursor.execute(f"{update} WHERE key = name AND expires_at < at_ms AND {wanted}")
+
+    def _find(self, source: str, segment: StateSegment, keys: int) -> Iterator[str]:
+        """Yield conditions for the records of a source's keys. Few keys are looked up in the index, many are joined."""
+        own = self._sources[source].rows["key"]
+        if len(own) and len(own) * ROWS_PER_LOOKUP >= keys:
+            yield f"key IN (SELECT key FROM {source} WHERE {_is_own(segment)})"
             return
-        for at in range(0, len(replaced), LOOKUP_KEYS):
-            if tokens := [*filter(segment.reach.has, replaced[at : at + LOOKUP_KEYS].to_pylist())]:
-                self._cursor.execute(f"DELETE FROM {table} WHERE {key_among(tokens)}")
+        for at in range(0, len(own), LOOKUP_KEYS):
+            if tokens := [*filter(segment.reach.has, own[at : at + LOOKUP_KEYS].to_pylist())]:
+                yield key_among(tokens)
 
     def _execute(self, source: str, statement: str) -> int:
         """Execute the statement unless its source is empty. Return the number of changed rows."""

@@ -324,6 +324,35 @@ async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str,
 
 
 @in_module
+@pytest.mark.parametrize("policy", ["range", "hash"])
+async def test_a_restore_has_the_ttls_that_refreshes_had_reached_at_the_cut(
+    shared: Cluster, kv: Client, tmp_path: Path, policy: str
+):
+    name, copy, folder = unique("k"), unique("copy"), Folder(str(tmp_path))
+    layout: Any = {"shards": 3} if policy == "hash" else {"split_at": ["m"]}
+    await kv.create_keyspace(name, policy=policy, **layout)
+    keys = [f"{group}/{i}" for group in "az" for i in range(20)]
+    receipts = await kv.put_many(dict.fromkeys(keys, "v"), ttl_ms=600_000, keyspace=name)
+    versions = {key: receipt.version or (0, 0) for key, receipt in zip(keys, receipts, strict=True)}
+    await back_up(kv, folder, name)
+    assert await kv.refresh_many(versions, ttl_ms=3_600_000, keyspace=name) == []
+    at_cut, backup = await contents(kv, name), take.Backup(kv, folder, print)
+    assert await backup.plan([name]) == []
+    await kv.refresh_many(versions, ttl_ms=7_200_000, keyspace=name)
+    await kv.delete(keys[0], keyspace=name)
+    await backup.take(lambda _rows: None)
+    await ok(shared, "restore", tmp_path, "--as", copy)
+    assert await contents(kv, copy) == at_cut
+
+    await kv.put(keys[1], "shorter", ttl_ms=600_000, keyspace=name)
+    later, idle = await back_up(kv, folder, name), await back_up(kv, folder, name)
+    assert idle.keyspaces[name].files == []
+    for manifest in (later, idle):
+        saved = {key: (row.value, row.expires_at) for key, row in rows_in(folder, manifest, name).items()}
+        assert saved == await contents(kv, name)
+
+
+@in_module
 @pytest.mark.parametrize("policy", ["range", pytest.param("hash", marks=pytest.mark.slow)])
 async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     shared: Cluster, kv: Client, tmp_path: Path, policy: str

@@ -173,6 +173,29 @@ async def test_touch_changes_a_ttl_and_keeps_the_value(bus: Bus, key: str, codec
     ]
 
 
+@pytest.mark.parametrize("codec", ["json", "cbor"])
+async def test_a_refresh_extends_a_ttl_and_leaves_no_trace(bus: Bus, key: str, codec: str) -> None:
+    version = (await bus.ok("put", key=key, value="large " * 1000, ttl_ms=600_000))["version"]
+    before, cursor = await bus.ok("get", key=key), (await bus.ok("changes", key=key))["cursor"]
+    await bus.ok("history", key=key)  # the row is on disk
+    refresh: dict[str, Any] = {"key": key, "if_version": version, "ttl_ms": 1_200_000}
+    for _ in range(2):
+        refreshed = await bus.ok("refresh", codec=codec, request_id=f"{key[-40:]}:1", **refresh)
+        assert refreshed == {"version": version, "shard": "s1", "consistency": "quorum", "found": True}
+    ops = [{"op": "refresh", **refresh, "ttl_ms": 1}, {"op": "get", "key": key}]
+    _, after = (await bus.ok("batch", ops=ops))["results"]
+    assert (after["value"], after["version"]) == (before["value"], version)
+    assert after["expires_at"] >= before["expires_at"] + 600_000
+    stored = await bus.ok("sql", query=f"SELECT expires_at, value_text FROM kv WHERE key_text = '{key}'")
+    assert stored["rows"] == [[after["expires_at"], before["value"]]]
+    assert len((await bus.ok("history", key=key))["versions"]) == 1
+    assert_failure(await bus.ask("txn", ops=ops), "MALFORMED_REQUEST", 400, says="send it separately")
+    await bus.ok("delete", key=key)
+    assert_failure(await bus.ask("refresh", codec=codec, **refresh), "PRECONDITION_FAILED", 412, says="absent")
+    told = await bus.ok("changes", key=key, cursor=cursor, wait_ms=5000)
+    assert [change["op"] for change in told["changes"]] == ["delete"]
+
+
 async def test_a_retried_touch_of_an_absent_key_writes_nothing(bus: Bus, key: str) -> None:
     touch: dict[str, Any] = {"key": key, "ttl_ms": 1, "request_id": f"{key[-40:]}:1"}
     absent = {"version": None, "shard": "s1", "consistency": "quorum", "found": False}

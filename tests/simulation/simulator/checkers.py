@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Unread
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from nodes.kv.table import RECORD_BYTES, UNKNOWN
+from nodes.kv.table import RECORD_BYTES, UNKNOWN, extend
 from nodes.replication.local_log import Status
 from tests.chaos.checker import check_history
 from tests.chaos.history import Kind
@@ -21,11 +21,14 @@ from tests.simulation.simulator.world import MILLISECOND_NS, Violation
 
 CLOCKS_MS_MAX = 20_000
 """Maximum lag of log time behind true time. Clocks are off by seconds, and the last write may be old."""
+END = (2**63, 0)
+"""A position after all others."""
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from bus_kv.core.disk import EntryRow, Record
+    from bus_kv.protocol.batch import Version
     from nodes.kv.table import Table
     from nodes.node import NodeMachine
     from nodes.replica import Replica
@@ -139,21 +142,21 @@ def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
         state[operation.key] = operation
     late_ms = now_ms - CLOCKS_MS_MAX
     for operation in state.values():
-        if operation.expires_at is not None and operation.expires_at < late_ms:
+        if (operation.expires_by(END) or late_ms) < late_ms:
             raise Violation(f"R5: {operation} has not expired")
 
 
-def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -> None:
+def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges, applied: Version) -> None:
     """Check that a replica's cache, layered over its disk, equals the replayed log."""
-    expected = replayed(log)
+    expected = replayed(log, applied)
     keys = {operation.key for operation in log}
     for key in filter(ranges.has, sorted(keys)):
         record = table.get(key)
         if record is not UNKNOWN and record and type(record[0]) is Unread:
             stored = state.rows[key][1]
-            record = stored if record == (Unread(len(stored[0])), *stored[1:]) else record
+            record = (stored[0], *record[1:]) if record[:3] == (Unread(len(stored[0])), *stored[1:3]) else record
         if record is UNKNOWN:
-            record = state.rows[key][1] if key in state.rows else None
+            record = extend(state.rows[key][1], table.index().extended.get(key, 0)) if key in state.rows else None
         if record != expected.get(key):
             raise Violation(f"{key!r} is {record}, the log says {expected.get(key)}")
     indexed = (ranges - table.unindexed).pairs
@@ -174,7 +177,11 @@ def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
     flushed = [operation for operation in log if operation.seq <= state.mark.last]
     again = {op.key for op in log if state.mark.last < op.seq <= whole_seq}
     rows = {key: record for key, (_, record) in state.rows.items()}
-    expected = replayed(flushed)
+    expected = replayed(flushed, (state.mark.epoch, state.mark.last))
+    for op in flushed if whole_seq > state.mark.last else ():  # a snapshot may have later refreshes
+        stored = rows.get(op.key)
+        if stored and stored[1:3] == op.version and stored[3] in [op.expires_by(at) for at, _ in op.refreshes]:
+            rows[op.key] = expected[op.key] if (stored[3] or 0) >= (expected[op.key][3] or 0) else stored
     lacking = {key for key in expected.keys() & again if key not in rows}
     if rows != {key: record for key, record in expected.items() if key not in lacking}:
         raise Violation("flush: the state is not what the log says up to its mark")
@@ -195,13 +202,14 @@ def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
             raise Violation(f"R6: the state does not know the request {operation.identity}")
 
 
-def replayed(log: list[Logged]) -> dict[bytes, Record]:
+def replayed(log: list[Logged], position: Version = END) -> dict[bytes, Record]:
+    """Return the records after these operations, and after their refreshes up to a position."""
     records: dict[bytes, Record] = {}
     for operation in log:
         if operation.value is None:
             records.pop(operation.key, None)
         else:
-            records[operation.key] = (operation.value, *operation.version, operation.expires_at)
+            records[operation.key] = (operation.value, *operation.version, operation.expires_by(position))
     return records
 
 

@@ -6,6 +6,7 @@ all the time.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest.mock import patch
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.watch import Segment
     from tests.simulation.simulator.cluster import Cluster
     from tests.simulation.simulator.logs import Logs
+    from tests.simulation.simulator.refreshes import Refreshes
     from tests.simulation.simulator.transactions import Transactions
 
 NAME = "cut"
@@ -48,8 +50,8 @@ class Cut(NamedTuple):
 
 
 class Cuts:
-    def __init__(self, cluster: Cluster, is_enabled: bool) -> None:
-        self._world, self._cluster = cluster.world, cluster
+    def __init__(self, cluster: Cluster, is_enabled: bool, refreshes: Refreshes) -> None:
+        self._world, self._cluster, self._refreshes = cluster.world, cluster, refreshes
         self.taken: list[Cut] = []
         self.stopped = False
         self._writes: list[Call] = []
@@ -98,12 +100,11 @@ class Cuts:
             self._world.note(NAME, f"= {outcome!r}")
             self._world.after(self._random.choice([1, 5, 50]) * MILLISECOND_NS, self._ask)
             if isinstance(outcome, dict):
-                segments = [
-                    segment
-                    for name, keyspace in outcome["keyspaces"].items()
-                    if name != self._cluster.shape.doomed
-                    for segment in Cursor.decode(keyspace["cursor"]).segments
-                ]
+                segments: list[Segment] = []
+                for name, keyspace in outcome["keyspaces"].items():
+                    if name != self._cluster.shape.doomed:
+                        segments += (own := Cursor.decode(keyspace["cursor"]).segments)
+                        self._world.after(0, partial(self._refreshes.read_at, name, own))
                 self.taken.append(Cut(asked_ns, self._world.now_ns, sorted(segments)))
 
     def check(self, logs: Logs, calls: list[Call], transactions: Transactions) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from bus_kv.protocol import batch as b
@@ -36,6 +36,12 @@ class Logged(history.Logged):
     """For a loss, the values that a transaction was about to write to the key."""
     gained_seq: int = 0
     """Seq of the GAIN that brought the operation to this group; 0 if it was written here."""
+    refreshes: list[tuple[Version, int]] = field(default_factory=list, compare=False)
+    """The end of each entry that has refreshed this version, and the time until which."""
+
+    def expires_by(self, position: Version) -> int | None:
+        """Return `expires_at` with the refreshes up to a position."""
+        return self.expires_at and max([self.expires_at, *[ms for at, ms in self.refreshes if at <= position]])
 
     @property
     def seq(self) -> int:
@@ -60,6 +66,7 @@ class Logs:
         self.ended: dict[Version, int] = {}
         """Version of a record -> commit time of the first entry at which its TTL had passed and its key was not
         held. Version of a loss -> its commit time."""
+        self.written: dict[Version, Logged] = {}
         self.deleted = NO_TOKENS
         """All tokens that were ever deleted."""
         self.deletions = self.hand_overs = 0
@@ -88,6 +95,12 @@ class Logs:
         is_forked = self.cluster.store.recovered
         log = [op for *_, i, op in claims if not is_forked or owners[op.key] == i]
         return sorted(log, key=lambda op: op.version)
+
+    def had_ended(self, version: Version, position: Version) -> bool:
+        """Return whether a record's TTL had passed by the entry after a position, which may share a cut's entry."""
+        own = self.by_epoch[position[0]].rows
+        later = [decode_entry(row.body).time_ms for row in own if (row.epoch, row.last) >= position]
+        return bool(later) and (self.written[version].expires_by(position) or later[0] + 1) <= later[0]
 
     def check_free(self, taker: Replay, ranges: Ranges) -> None:
         """Check that no other group owns or has deleted these tokens. No run outlasts the request ids (H8)."""
@@ -146,7 +159,9 @@ class Replay:
                     raise Violation(f"R11: {operation} is outside the ranges of {entry.group}")
                 self.log.append(operation)
                 self.history.append(operation)
+                self._logs.written[operation.version] = operation
             self._check_expiries(logged, committed_ns)
+            self._follow_refreshes(logged, (entry.epoch, entry.last))
             self._held.follow(logged)
         self._pass_time(committed_ns)
 
@@ -214,6 +229,18 @@ class Replay:
                     raise Violation(f"R5: {key!r} was written, and {version} has no EXPIRE")
             if record is not None and record[3] is not None:
                 self._expiring[key] = (record[1], record[2]), record[3]
+
+    def _follow_refreshes(self, logged: LoggedBatch, position: Version) -> None:
+        batch = logged.batch
+        for i in [i for i, outcome in enumerate(logged.outcomes) if outcome == b.REFRESHED]:
+            key, version, at_ms = batch.keys[i], batch.conditions[i], logged.time_ms + batch.ttls_ms[i]
+            assert version is not None
+            self._logs.written[version].refreshes.append((position, at_ms))
+            current, expires_at = self._expiring.get(key, (None, 0))
+            if current == version:
+                if version in self._ended or (expires_at <= logged.time_ms and not self._held.holds_key(key)):
+                    raise Violation(f"R14: {version} of {key!r} was refreshed after its end")
+                self._expiring[key] = version, max(expires_at, at_ms)
 
 
 def _applied(logged: LoggedBatch) -> Iterator[Logged]:

@@ -24,6 +24,7 @@ from tests.simulation.simulator.describe import describe_map
 from tests.simulation.simulator.disaster import Disaster, for_disaster, without_waiting
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.logs import Logs
+from tests.simulation.simulator.refreshes import Refreshes
 from tests.simulation.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulation.simulator.spare import Spare
 from tests.simulation.simulator.transactions import Transactions
@@ -113,7 +114,8 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
     faults.begin()
     upgrading = Upgrade(cluster)
     watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
-    cuts = Cuts(cluster, has_cuts)
+    refreshes = Refreshes(cluster, history)
+    cuts = Cuts(cluster, has_cuts, refreshes)
     world.run_until(world.now_ns + shape.safety_ns)
     disaster = Disaster(cluster, faults)
     if has_disaster:
@@ -126,7 +128,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
         disaster.recover_minority()
     spare.has_ended = deletions.has_ended = True
     world.run_until(world.now_ns + (SECOND_NS if has_cuts else CALM_NS // shape.haste))
-    cuts.stopped = True
+    cuts.stopped = refreshes.stopped = True
     for client in clients:
         client.stopped = True
     upgrading.complete(world.now_ns + LIVENESS_NS)
@@ -142,6 +144,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
     if faults.needs_recovery:  # a get at ONE may have seen a write at ONE that only the lost disk had
         history[:] = [call for call in history if call.is_write or call.level != "one"]
     checkers.check_calls(logs, history)
+    refreshes.check(logs)
     if has_disaster:
         disaster.check(logs.log)
     else:
@@ -228,4 +231,4 @@ def _check_member(cluster: Cluster, node: str, group: str, replay: Replay) -> No
     state = disk.state.group(group)
     committed = [op for op in replay.log if op.seq <= replica.log.applied_seq]
     checkers.check_state(committed, state, replica.log.whole_seq)
-    checkers.check_table(committed, replica.store.table, state, replay.ranges)
+    checkers.check_table(committed, replica.store.table, state, replay.ranges, replica.log.tail.base)

@@ -33,9 +33,10 @@ from bus_kv.core.disk import (
 from bus_kv.core.machine import Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
-from bus_kv.protocol.logged import seqs_taken
+from bus_kv.protocol.logged import logged_refreshes, seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
 from nodes.kv.dedup import FirstResult, Run, run_of
+from nodes.kv.table import extend
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -173,6 +174,9 @@ class Group:
                 self.positions += 1
                 position = self.rows[key][0] if key in self.rows else self.positions
                 self.rows[key] = (position, record)
+        for key, at_ms in logged_refreshes(flush.batches).items():
+            if key in self.rows:  # a snapshot may have holes
+                self.rows[key] = self.rows[key][0], extend(self.rows[key][1], at_ms)
         for logged in flush.batches:
             batch, seq = logged.batch, logged.first
             for i, outcome in enumerate(logged.outcomes):

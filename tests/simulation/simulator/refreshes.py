@@ -1,0 +1,114 @@
+"""A client that refreshes what the other clients have written, and reads the TTLs of cuts as a backup does."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from bus_kv.client.session import Session
+from bus_kv.errors import BusKVError
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.watch import BEGINNING, Segment, point_at
+from bus_kv.protocol.watch import cut as divided
+from tests.chaos.history import Kind
+from tests.simulation.simulator.checkers import replayed
+from tests.simulation.simulator.workload import TTL_MS
+from tests.simulation.simulator.world import MILLISECOND_NS, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from bus_kv.protocol.batch import Version
+    from tests.simulation.simulator.cluster import Cluster
+    from tests.simulation.simulator.logs import Logs
+    from tests.simulation.simulator.workload import Call
+
+NAME = "refresher"
+
+
+class Reading(NamedTuple):
+    """The TTLs of the tokens [start, end) that were refreshed in (after, until]."""
+
+    keyspace: str
+    start: bytes
+    end: bytes
+    after: Version
+    until: Version
+    found: dict[tuple[bytes, Version], int]
+
+
+class Refreshes:
+    def __init__(self, cluster: Cluster, history: list[Call]) -> None:
+        self._world, self._cluster, self._history = cluster.world, cluster, history
+        self._random = cluster.world.random(NAME)
+        self._process = cluster.start_client(NAME, self._done)
+        self.stopped = False
+        self._acknowledged: list[Call] = []
+        self._readings: list[Reading] = []
+        self._last_cut: dict[str, Sequence[Segment]] = {}
+        self._refresh()
+
+    @property
+    def _session(self) -> Session:
+        assert isinstance(self._process.machine, Session)
+        return self._process.machine
+
+    def _refresh(self) -> None:
+        if self.stopped:
+            return
+        puts = [call for call in self._history[-25:] if call.kind is Kind.PUT and call.version]
+        for put in self._random.sample(puts, min(len(puts), 3)):
+            ttl_ms, now_ns = self._random.randint(*TTL_MS), self._process.now_ns
+            self._session.write(b.REFRESH, put.key, None, put, now_ns, put.keyspace, "one", put.version, ttl_ms)
+        self._process.schedule()
+        self._world.after(self._random.randint(0, 120) * MILLISECOND_NS // self._cluster.shape.haste, self._refresh)
+
+    def read_at(self, keyspace: str, segments: Sequence[Segment]) -> None:
+        """Read what was refreshed since the last cut that was passed here."""
+        since, self._last_cut[keyspace] = self._last_cut.get(keyspace, ()), segments
+        for start, end, point in divided(segments, [segment.start for segment in since]):
+            after = (since and point_at(since, start)) or BEGINNING
+            self._read(Reading(keyspace, start, end, after[:2], (point or BEGINNING)[:2], {}), None)
+
+    def _read(self, reading: Reading, cursor: str | None) -> None:
+        fields: dict[str, Any] = {"keyspace": reading.keyspace, "refreshed": (reading.after, reading.until), "limit": 2}
+        fields |= {"start": reading.start[PREFIX_BYTES:], "cursor": cursor}
+        fields |= {"end": reading.end[PREFIX_BYTES:]} if reading.end[PREFIX_BYTES:] else {}
+        self._session.call("scan", fields, [reading], self._process.now_ns)
+        self._process.schedule()
+
+    def _done(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+        for handle, outcome in zip(handles, outcomes, strict=True):
+            if isinstance(outcome, BusKVError):
+                continue
+            if not isinstance(handle, list):
+                if outcome.version != handle.version:
+                    raise Violation(f"R14: the refresh of {handle} returned {outcome.version}")
+                self._acknowledged.append(handle)
+                continue
+            [reading] = handle
+            for item in outcome["items"]:
+                token = self._cluster.token_of(item["key"], reading.keyspace)
+                reading.found[token, b.as_version(item["version"])] = item["expires_at"]
+            if outcome["cursor"] is None:
+                self._readings.append(reading)
+            else:
+                self._world.after(0, partial(self._read, reading, outcome["cursor"]))
+
+    def check(self, logs: Logs) -> None:
+        """Check that no acknowledged refresh is lost, and that each reading has the TTLs of its cut (B8)."""
+        if self._cluster.store.recovered:
+            return
+        by_version = {operation.version: operation for operation in logs.log}
+        for put in self._acknowledged:
+            if not (put.version in by_version and by_version[put.version].refreshes):
+                raise Violation(f"R14: the log lacks an acknowledged refresh of {put}")
+        for reading in self._readings:
+            log = [op for op in logs.log if reading.start <= op.key < reading.end and op.version <= reading.until]
+            for token, (_, epoch, seq, expires_at) in replayed(log, reading.until).items():
+                before = by_version[epoch, seq].expires_by(reading.after)
+                if reading.found.get((token, (epoch, seq)), before) != expires_at and not logs.had_ended(
+                    (epoch, seq), reading.until
+                ):
+                    raise Violation(f"B8: {token!r} expires at {expires_at}, but the cut has {reading}")
