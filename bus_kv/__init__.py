@@ -15,7 +15,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bus_kv import errors
-from bus_kv.errors import BusKVError, Conflict, CursorTooOld, OutcomeUnknown, PreconditionFailed, ValueMismatch
+from bus_kv.errors import (
+    BusKVError,
+    Conflict,
+    CursorTooOld,
+    OutcomeUnknown,
+    PreconditionFailed,
+    QuotaExceeded,
+    ValueMismatch,
+)
 
 if TYPE_CHECKING:
     from bus_kv.blocking import (
@@ -66,6 +74,7 @@ __all__ = [
     "PastVersion",
     "PreconditionFailed",
     "PublicMap",
+    "QuotaExceeded",
     "ReadState",
     "Receipt",
     "Rows",

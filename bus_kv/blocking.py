@@ -127,6 +127,7 @@ class DistributedKVDB:
     sql = blocking(Client.sql)
     sql_arrow = blocking(Client.sql_arrow)
     create_keyspace = blocking(Client.create_keyspace)
+    configure_keyspace = blocking(Client.configure_keyspace)
     delete_keyspace = blocking(Client.delete_keyspace)
     set_load_balance_strategy = blocking(Client.set_load_balance_strategy)
     select_node_for_key = blocking(Client.select_node_for_key)

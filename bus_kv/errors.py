@@ -5,7 +5,7 @@
     │   ├── MalformedRequest · UnknownVerb · KeyTooLarge · ValueTooLarge · NoShard · CursorTooOld
     │   └── ShardUnknown · NodeUnknown · KeyspaceUnknown · Forbidden · SqlRefused · SqlFailed
     ├── DataError             definite: the current data prevents the operation
-    │   └── PreconditionFailed · Conflict
+    │   └── PreconditionFailed · Conflict · QuotaExceeded
     ├── RoutingError          definite, retriable, and the shard map is stale
     │   └── NotPrimary · WrongShard · StaleEpoch
     ├── BusyError             definite, retriable with back-off
@@ -165,6 +165,12 @@ class Conflict(DataError):
     """Another operation holds or changed the key. A plain write may be retried; a transaction must read again."""
 
     code, status = "CONFLICT", 409
+
+
+class QuotaExceeded(DataError):
+    """The write would grow a keyspace that is above its quota. Once there is room, send it as a new request."""
+
+    code, status = "QUOTA_EXCEEDED", 507
 
 
 class RoutingError(BusKVError):

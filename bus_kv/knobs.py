@@ -107,6 +107,13 @@ class InternalKnobs:
     parked_bytes_max: int = 64 << 20
     """Keys and values of the requests that wait at a gateway, or at a group for its disk."""
 
+    # ---- History ----
+
+    history_s_min: float = 60.0
+    """A keyspace keeps its history at least this long, so that watches outlast a failover or a restart."""
+    retention_interval_s: float = 60.0
+    """Interval at which old history, old requests and unused large values are deleted."""
+
     # ---- Sizes of batches and tables ----
 
     turn_operations_max: int = 100
@@ -200,7 +207,7 @@ class Knobs(InternalKnobs):
     log_fetched_bytes_max: int = 16 << 30
     """Entries that the log keeps while a replica fetches a snapshot. The replica needs all writes made meanwhile."""
     oplog_keep_s: float = 30 * 24 * 3600.0
-    """Retention time of the operation log."""
+    """Retention time of the operation log, for keyspaces without their own `history_s`."""
     oplog_keep_mb: int = 16 << 10
     """Size limit of the keys and values in the operation log."""
     watch_buffer_bytes: int = 32 << 20

@@ -42,6 +42,7 @@ from nodes.gateway.weights import Weights
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Failover
 from nodes.groups.hand_over import HandOvers
+from nodes.groups.limits import Limits
 from nodes.groups.membership import Membership
 from nodes.groups.requests import Requests
 from nodes.groups.scope import SubjectScope
@@ -98,6 +99,7 @@ class NodeMachine(Context):
         self._uploads = Uploads(self)
         self._hand_overs = HandOvers(self)
         self._watches = Watches(self, self.requests)
+        self.limits = Limits(self, self.beat)
         pauses = Pauses(self)
         self._dispatcher = Dispatcher(
             node=self,
@@ -120,6 +122,7 @@ class NodeMachine(Context):
             self.requests,
             self.suspicions,
             self.weights,
+            self.limits,
             self._transactions,
             self._uploads,
             self._subscriptions,
@@ -483,6 +486,7 @@ class NodeMachine(Context):
             self._hand_overs.on_map(old, map)
             self.weights.on_map()
         self._resize()
+        self.limits.update()
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
         for id, node in changed_records(old.nodes, map.nodes).items():
@@ -554,6 +558,7 @@ class NodeMachine(Context):
         self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(id)]
         for group in self.replicas:
             self.replicas.use(group)  # the end of the turn subscribes it
+        self.limits.update()
         self.failover.take_roles(self.map.groups.values())
         self.fetch_map()
         self.beat()

@@ -138,6 +138,7 @@ class NodeProcess:
         )
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
+        self._state.history_ms = self._machine.limits.history_ms
         store_timeout_s = options.knobs.store_timeout_ms / 1000
         self._driver = Driver(
             self._machine,

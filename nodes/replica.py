@@ -32,6 +32,7 @@ from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptReque
 from bus_kv.protocol.shard_map import Group, Member
 from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
+from nodes.kv.limits import WriteLimits
 from nodes.kv.locks import held_by_another
 from nodes.kv.ownership import outside
 from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
@@ -505,6 +506,7 @@ class Replicas(dict[str, Replica]):
         self._budget = budget
         self.is_full = False
         """Whether the indexes have used up their memory, so that the primaries refuse new keys."""
+        self._write_limits: WriteLimits | None = None
         self.dirty: dict[str, Replica] = {}
         """The replicas that the end of this turn processes. An acknowledgement or a get that changes no more than a
         number leaves its replica clean."""
@@ -516,6 +518,7 @@ class Replicas(dict[str, Replica]):
 
     def put(self, replica: Replica) -> None:
         self[replica.id] = replica
+        replica.store.limits = self._write_limits
         self.share_limits()
         self.use(replica.id)
 
@@ -532,6 +535,11 @@ class Replicas(dict[str, Replica]):
         for replica in self.values():
             replica.store.share_with(len(self), self._budget.cache_bytes(index_bytes))
             replica.store.is_full = self.is_full
+
+    def set_write_limits(self, limits: WriteLimits | None) -> None:
+        self._write_limits = limits
+        for replica in self.values():
+            replica.store.limits = limits
 
     def use(self, group: str) -> Replica:
         """Apply the replica's committed entries, run its deferred work, mark it dirty and return it."""

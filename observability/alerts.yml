@@ -58,6 +58,14 @@ groups:
           summary: "{{ $labels.bus_kv_process }} fails {{ $value | humanize }} requests a second with {{ $labels.bus_kv_outcome }}."
           action: For OVERLOADED, reduce the load or add nodes. Otherwise see `bus-kv doctor`.
           runbook: docs/how-to/troubleshoot.md#buskvrefusedrequests
+      - alert: BusKvQuotaExceeded
+        expr: sum(rate(bus_kv_operation_duration_seconds_count{bus_kv_outcome="QUOTA_EXCEEDED"}[5m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A keyspace is above its quota and refuses writes.
+          action: Run `bus-kv doctor`, which names it. Delete keys, or raise its quota_bytes.
+          runbook: docs/how-to/troubleshoot.md#buskvquotaexceeded
       - alert: BusKvSlowCommits
         expr: histogram_quantile(0.99, sum by (le, bus_kv_process) (rate(bus_kv_log_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 5m

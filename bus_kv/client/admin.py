@@ -16,12 +16,13 @@ from typing import Any, Literal
 from bus_kv.client.arguments import Text, as_bytes, as_key, as_many, check_scope
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.admin_replies import RebalancePlan
-from bus_kv.protocol.batch import Sizes
+from bus_kv.protocol.batch import LEFT_OUT, LeftOut, Sizes
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import (
     CreatedKeyspace,
     DeletedKeyspace,
     DeletedShard,
+    PublicKeyspace,
     PublicMap,
     PublicShard,
     ServedGroup,
@@ -83,13 +84,16 @@ class Administration:
         shards: int | None = None,
         group: str | None = None,
         min_copies: int | None = None,
+        history_s: int | None = None,
+        default_ttl_ms: int | None = None,
+        quota_bytes: int | None = None,
     ) -> CreatedKeyspace:
         """Create a keyspace. Return its settings and the ids of its `shards` once they are served.
 
         It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
         spread evenly over `shards` shards and scans are not in key order. The shards are spread over the groups
         unless `group` is given. An unused group id creates a group. `min_copies` lets QUORUM do with fewer disks than
-        a majority of the replication factor.
+        a majority of the replication factor. For the last three arguments see `configure_keyspace`.
         """
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
@@ -100,9 +104,32 @@ class Administration:
             "shards": shards,
             "group": group,
             "min_copies": min_copies,
+            "history_s": history_s,
+            "default_ttl_ms": default_ttl_ms,
+            "quota_bytes": quota_bytes,
         }
         reply = await self.admin("create_keyspace", fields | {k: v for k, v in given.items() if v is not None})
         return shaped(reply, CreatedKeyspace)
+
+    async def configure_keyspace(
+        self,
+        keyspace: str,
+        *,
+        history_s: int | LeftOut | None = LEFT_OUT,
+        default_ttl_ms: int | LeftOut | None = LEFT_OUT,
+        quota_bytes: int | LeftOut | None = LEFT_OUT,
+    ) -> PublicKeyspace:
+        """Change the limits of a keyspace, and return its settings. None removes a limit; the others stay.
+
+        `history_s` is how long history is kept, instead of the nodes' `oplog_keep_s`. It is at least a minute, which
+        watches need, even if you pass 0. Later writes without a `ttl_ms` get `default_ttl_ms`. While the keys and
+        values exceed `quota_bytes`, a write that adds a key or lengthens a value raises QuotaExceeded. The size is a
+        few seconds old. Raises KeyspaceUnknown.
+        """
+        check_scope(keyspace, None)
+        limits = {"history_s": history_s, "default_ttl_ms": default_ttl_ms, "quota_bytes": quota_bytes}
+        changes = {name: limit for name, limit in limits.items() if limit is not LEFT_OUT}
+        return shaped(await self.admin("config", {"keyspace": keyspace, **changes}), PublicKeyspace)
 
     async def delete_keyspace(self, keyspace: str, *, force: bool = False) -> DeletedKeyspace:
         """Delete a keyspace and its shards. Raises PreconditionFailed if it has keys and `force` is not set.
@@ -123,6 +150,9 @@ class Administration:
         shards: int | None = None,
         group: str | None = None,
         min_copies: int | None = None,
+        history_s: int | None = None,
+        default_ttl_ms: int | None = None,
+        quota_bytes: int | None = None,
     ) -> str:
         """Create a hidden keyspace that `reveal_keyspaces` will name `keyspace`. Return its temporary name.
 
@@ -142,6 +172,9 @@ class Administration:
             "shards": shards,
             "group": group,
             "min_copies": min_copies,
+            "history_s": history_s,
+            "default_ttl_ms": default_ttl_ms,
+            "quota_bytes": quota_bytes,
         }
         await _repeated(self, "stage_keyspace", {k: v for k, v in fields.items() if v is not None})
         return name

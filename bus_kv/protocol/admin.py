@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar, get_args, get_ori
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, field, structs
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
-from bus_kv.knobs import REPLICATION_FACTOR_MAX
+from bus_kv.knobs import REPLICATION_FACTOR_MAX, TTL_MS_MAX
 from bus_kv.protocol.codec import Id, shaped
 from bus_kv.protocol.settings import CLUSTER_SETTINGS, FLAG, between
 from bus_kv.protocol.shard_map import STAGED_PREFIX
@@ -86,12 +86,19 @@ class DeleteShardRequest(AboutGroup):
     force: Flag = False
 
 
+def _limit(unit: str, lowest: int, highest: int) -> Meta:
+    return Meta(ge=lowest, le=highest, description=f"a whole number of {unit} from {lowest} to {highest}, or none")
+
+
 class KeyspaceSettings(AdminRequest, kw_only=True):
-    """An absent setting keeps its value."""
+    """An absent setting keeps its value. Null removes a limit."""
 
     consistency: Annotated[Literal["one", "quorum", "all"], _LEVEL] | UnsetType = UNSET
     replication_factor: Annotated[int, between(1, REPLICATION_FACTOR_MAX)] | UnsetType = UNSET
     min_copies: Annotated[int, Meta(description="a whole number; 0 stands for a majority")] | UnsetType = UNSET
+    history_s: Annotated[int, _limit("seconds", 0, TTL_MS_MAX // 1000)] | UnsetType | None = UNSET
+    default_ttl_ms: Annotated[int, _limit("milliseconds", 1, TTL_MS_MAX)] | UnsetType | None = UNSET
+    quota_bytes: Annotated[int, _limit("bytes", 1, 2**53)] | UnsetType | None = UNSET
 
 
 # mypy cannot see fields that are computed.

@@ -76,6 +76,9 @@ class KeyspaceAtCut(Struct, kw_only=True, omit_defaults=True):
     replication_factor: int
     consistency: Literal["one", "quorum", "all"]
     min_copies: int | None = None
+    history_s: int | None = None
+    default_ttl_ms: int | None = None
+    quota_bytes: int | None = None
     shards: int
     split_at: list[bytes]
     """The bounds that an operator has set."""

@@ -74,6 +74,8 @@ FOUND, MISSING, UNANSWERED = 5, 6, 7
 REPEATED, UNDONE = 8, 9
 """Outcomes that appear only in the log. REPEATED: this identity was evaluated before, and the first result stands.
 UNDONE: another operation of the atomic batch was refused."""
+OVER_QUOTA = 16
+"""Also only in the log: a quota has refused the operation, or its atomic batch."""
 REFRESHED = 10
 
 APPLIED = (CREATED, REPLACED, DELETED)

@@ -22,7 +22,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
-from bus_kv.knobs import REPLICATION_FACTOR_MAX, Knobs
+from bus_kv.knobs import REPLICATION_FACTOR_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped, unshaped
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
 from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
@@ -253,6 +253,10 @@ class Keyspace:
     """True if a restore has revealed it."""
     min_copies: Factor | None = None
     """An operator's lower floor. An older release drops it, which restores the majority."""
+    history_s: Count | None = None
+    default_ttl_ms: Annotated[int, Meta(gt=0, le=TTL_MS_MAX)] | None = None
+    quota_bytes: Annotated[int, Meta(gt=0)] | None = None
+    """The limits (nodes/kv/DESIGN.md). Format 1 does not have them."""
 
     @property
     def floor(self) -> int:
@@ -267,7 +271,8 @@ class Keyspace:
         return self.prefix + position_of(self.policy, key)
 
     def public(self) -> PublicKeyspace:
-        return PublicKeyspace(self.policy, self.replication_factor, self.consistency, self.min_copies)
+        limits = self.history_s, self.default_ttl_ms, self.quota_bytes
+        return PublicKeyspace(self.policy, self.replication_factor, self.consistency, self.min_copies, *limits)
 
 
 def _grouped(pairs: Iterable[tuple[T, Shard]]) -> dict[T, list[Shard]]:

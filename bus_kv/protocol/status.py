@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from bus_kv.protocol.public_map import GroupStatus, NodeStatus, ShardStatus
+from bus_kv.protocol.public_map import GroupStatus, NodeStatus, PublicMap, ShardStatus
 
 PAYLOAD_REASON, SUBSCRIPTIONS_WARNING = "max_payload", "NATS limits the subscriptions"
 FORBIDDEN_TROUBLE = "was forbidden by NATS"
@@ -125,6 +125,15 @@ class ClusterStats(Struct):
     suspects: list[Suspect]
     dropped: dict[str, int]
     """The malformed messages that the replying node has dropped, by kind."""
+
+    def keyspace_bytes(self, map: PublicMap) -> dict[str, int | None]:
+        """Return the size of each keyspace's keys and values. It is None while one of its shards is not counted."""
+        reported = {shard.id: shard.bytes for shard in self.shards}
+        sizes: dict[str, int | None] = dict.fromkeys(map.keyspaces, 0)
+        for shard in map.shards:
+            size, own = sizes[shard.keyspace], reported.get(shard.id)
+            sizes[shard.keyspace] = None if size is None or own is None else size + own
+        return sizes
 
     @property
     def under_replicated_shards(self) -> int:

@@ -333,7 +333,7 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 
 var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
 var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
-var final = slices.Concat(invalid, indefinite, []string{"", "PRECONDITION_FAILED", "CONFLICT"})
+var final = slices.Concat(invalid, indefinite, []string{"", "PRECONDITION_FAILED", "CONFLICT", "QUOTA_EXCEEDED"})
 
 // encoder sorts the fields, so that each attempt has the same bytes.
 var encoder, _ = cbor.EncOptions{Sort: cbor.SortBytewiseLexical}.EncMode()

@@ -48,7 +48,7 @@ type Lane = { open?: Message; newest?: Promise<unknown> };
 
 const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL", "SUM_TOO_LARGE"];
 const INVALID = ["MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"];
-const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CONFLICT"];
+const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CONFLICT", "QUOTA_EXCEEDED"];
 const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE" };
 const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 

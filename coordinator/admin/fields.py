@@ -9,6 +9,8 @@ from msgspec import UNSET
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
 from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, KeyspaceSettings
 from bus_kv.protocol.batch import check_keys
+from bus_kv.protocol.format import require_format
+from bus_kv.protocol.public_map import LIMITS, LIMITS_FORMAT
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap, majority
 
@@ -44,9 +46,9 @@ def named_member(field: str, node: str | None, group: Group) -> str:
     return node
 
 
-def keyspace_settings(request: KeyspaceSettings, now: Keyspace, nodes: int) -> Keyspace:
-    """Apply the settings in a request. A new factor is refused if a cluster of this many nodes could not serve it."""
-    factor = request.replication_factor or now.replication_factor
+def keyspace_settings(request: KeyspaceSettings, now: Keyspace, map: ShardMap) -> Keyspace:
+    """Apply the settings in a request. A new factor is refused if the nodes of the map could not serve it."""
+    factor, nodes = request.replication_factor or now.replication_factor, len(map.nodes)
     wanted = replace(now, replication_factor=factor, consistency=request.consistency or now.consistency)
     if request.min_copies is not UNSET:
         if not 0 <= request.min_copies <= majority(factor):
@@ -55,6 +57,11 @@ def keyspace_settings(request: KeyspaceSettings, now: Keyspace, nodes: int) -> K
                 "factor; 0 restores that majority"
             )
         wanted = replace(wanted, min_copies=request.min_copies or None)
+    for name in LIMITS:
+        if (limit := getattr(request, name)) is not UNSET:
+            if limit is not None:
+                require_format(map.format, LIMITS_FORMAT, name)
+            wanted = replace(wanted, **{name: limit})
     if factor > now.replication_factor and wanted.floor > max(now.floor, nodes):
         raise PreconditionFailed(
             f"with replication_factor {factor}, QUORUM needs {wanted.floor} nodes, and the cluster has "

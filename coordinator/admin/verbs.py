@@ -367,7 +367,7 @@ class Admin:
 
         def change(old: ShardMap) -> ShardMap:
             cluster = replace(settings_of(old, self._view.knobs), **given)
-            wanted = fields.keyspace_settings(request, fields.named_keyspace(name, old), len(old.nodes))
+            wanted = fields.keyspace_settings(request, fields.named_keyspace(name, old), old)
             if (cluster, wanted) == (settings_of(old, self._view.knobs), old.keyspaces[name]):
                 return old
             return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
@@ -395,7 +395,7 @@ class Admin:
         # A lowered floor is inherited only where the keyspace could not serve without it.
         copies = default.min_copies if nodes < shard_map.majority(factor) else None
         inherited = Keyspace(request.policy, factor, staging=staging, min_copies=copies)
-        new = layout.NewKeyspace(fields.keyspace_settings(request, inherited, nodes), bounds, request.group)
+        new = layout.NewKeyspace(fields.keyspace_settings(request, inherited, map), bounds, request.group)
 
         def check(map: ShardMap) -> Result | None:
             keyspace, shards = map.keyspaces[name], map.ordered(name)

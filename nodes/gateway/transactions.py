@@ -27,6 +27,7 @@ from bus_kv.errors import (
     NoShard,
     Overloaded,
     PreconditionFailed,
+    QuotaExceeded,
     RequestError,
     ShardUnavailable,
     ValueTooLarge,
@@ -282,7 +283,7 @@ class Transactions(TimedComponent):
                 attempt.results[i] = result
             self._reply(attempt, {"results": attempt.results})
             self._settle(attempt, commit=has_won)
-        elif isinstance(failure, PreconditionFailed):
+        elif isinstance(failure, PreconditionFailed | QuotaExceeded):
             self._reply(attempt, failure)
             self._settle(attempt, commit=False)
         elif failure.definite:  # the home group did not evaluate the batch
@@ -315,7 +316,7 @@ class Transactions(TimedComponent):
             if "code" not in results[0]:
                 on_decision((results[0].get("value") or b"").decode(), None)
                 return
-            on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
+            on_decision(None, None if isinstance(failure, PreconditionFailed | QuotaExceeded) else failure)
 
         assert step.kind == t.ABORTED, "T5: a query never commits"
         group, home = self._current_home(step)
@@ -336,7 +337,7 @@ class Transactions(TimedComponent):
         assert refusal is not None
         if winner is not None and not isinstance(refusal, RequestError):
             self._reply(attempt, {"results": [not_kept().to_body()] * len(attempt.results)})
-        elif isinstance(refusal, RequestError | PreconditionFailed):
+        elif isinstance(refusal, RequestError | PreconditionFailed | QuotaExceeded):
             self._reply(attempt, refusal)
         elif isinstance(refusal, Conflict):
             self._reply(attempt, Conflict(refusal.message))  # no longer retriable

@@ -90,6 +90,7 @@ from nodes.context import Context
 from nodes.groups.hand_over import check_given
 from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
+from nodes.kv.limits import DEFAULT_TTL_BYTES
 from nodes.kv.request import ReplyTo, Request
 from nodes.replication.log import ReplicatedLog
 from nodes.samples import UNSERVED
@@ -245,7 +246,8 @@ class Requests:
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
             self._check_floor(replica.log, keyspace, request)
             add_prefixes(request, keyspace, node.map.keyspaces)
-            if len(request.raw) > node.sizes.batch:
+            untimed = len(request.batch.keys) - len(request.batch.ttls_ms) if replica.store.limits else 0
+            if len(request.raw) + DEFAULT_TTL_BYTES * untimed > node.sizes.batch:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)

@@ -72,6 +72,9 @@ class Chunk:
             self.tokens += keys
             self._sorted.clear()
 
+    def begins_before(self, time_ms: int) -> bool:
+        return bool(self._batches) and self._batches[0][0].time_ms < time_ms
+
     def find(self, keys: Keys, after: Version) -> list[int]:
         """Return the numbers of the writes of these keys after a version, ascending."""
         policy, start, end = keys
@@ -159,9 +162,17 @@ class Recent:
         chunk.size += size
         self._size += size
         while self._size > self.bytes_max:
-            oldest = self._chunks.popleft()
-            self.after = oldest.last
-            self._size -= oldest.size
+            self._drop_oldest()
+
+    def drop_before(self, time_ms: int) -> None:
+        """Drop the chunks that have writes from before this log time. Watches find the others in the oplog."""
+        while (oldest := next((c for c in self._chunks if c.tokens), None)) and oldest.begins_before(time_ms):
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        oldest = self._chunks.popleft()
+        self.after = oldest.last
+        self._size -= oldest.size
 
     def chunks_after(self, version: Version) -> list[Chunk]:
         """Return the chunks that may have later writes, oldest first."""

@@ -46,6 +46,7 @@ from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.imports import Imports, import_record, read_import
 from nodes.kv.indexer import Indexer
+from nodes.kv.limits import WriteLimits
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
     KeySample,
@@ -165,6 +166,7 @@ class Store:
         self.table = Table(mark, Budget.of(knobs).cache_bytes(0), knobs.index_leaf_keys)
         self.is_full = False
         """Whether the node has no memory for new keys."""
+        self.limits: WriteLimits | None = None
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
         self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
@@ -303,17 +305,21 @@ class Store:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""
         assert disk is None or disk.flushes == self.table.flushes, "F3: no flush since the read"
         seen = self._dedup.seen(batch, disk)
-        epoch, first = self.log.epoch, self.log.last[1] + 1
+        epoch, first, limits = self.log.epoch, self.log.last[1] + 1, self.limits
         only_puts = batch.kinds.count(b.PUT) == len(records)
         is_plain = only_puts and not (seen or self.locks or batch.conditions or self.is_full)
-        if is_plain and not (batch.clients and has_copies(batch)):
+        if is_plain and not (batch.clients and has_copies(batch)) and not (limits and limits.may_refuse(batch)):
+            if limits and (timed := limits.with_ttls(batch)) is not batch:
+                puts = write.evaluate_plain_puts(timed, records, epoch, first, self.log.clock_ms)
+                puts.replacement = timed
+                return puts
             return write.evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
         only_refreshes = batch.kinds.count(b.REFRESH) == len(records)
         is_plain = only_refreshes and not (seen or self.locks.end.writers or (batch.clients and has_copies(batch)))
         if is_plain and (evaluation := write.evaluate_refreshes(batch, records)):
             return evaluation
         position = epoch, first, self.log.clock_ms
-        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.is_full).evaluate()
+        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.is_full, limits).evaluate()
 
     def _committed(self, keys: Sequence[bytes]) -> tuple[list[Any], bool]:
         """Return the committed record of each key (see `Table.get`), and whether all were hot."""

@@ -20,6 +20,7 @@ from bus_kv.errors import (
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
+    QuotaExceeded,
     from_body,
 )
 from bus_kv.knobs import KEY_BYTES_MAX
@@ -30,6 +31,7 @@ from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
+from nodes.kv.limits import WriteLimits
 from nodes.kv.locks import LockTable, head_count, held_by_another
 from nodes.kv.read import fit_values
 from nodes.kv.table import Known, Writes, extend
@@ -89,6 +91,7 @@ class Evaluator:
         locks: LockTable,
         sizes: Sizes,
         is_full: bool = False,
+        limits: WriteLimits | None = None,
     ) -> None:
         """Prepare to evaluate the batch at `position` in the log: epoch, first seq and time.
 
@@ -99,7 +102,7 @@ class Evaluator:
         self.batch = self._original = batch
         self.before = dict(zip(batch.keys, records, strict=True))
         self.seen, self._locks, self._sizes = seen, locks, sizes
-        self._is_full = is_full
+        self._is_full, self._limits = is_full, limits
         self.epoch, self._first, self.time_ms = position
         self.seq = self._first - 1
         self._has_copies = bool(batch.clients) and has_copies(batch)
@@ -123,6 +126,8 @@ class Evaluator:
         digests = b.digests(batch) if seen or self._has_copies else b""
         if head == b.DELETE_PREFIX and (reply := _repeat_delete_prefix(seen, digests)):
             return Evaluation({}, bytes(self.logged), 0, reply)
+        if self._limits:  # after the digests, so that a repeat is recognized whatever the default is by then
+            batch = self.batch = self._limits.with_ttls(batch)
         if batch.has_commands:  # their results replace their arguments, in a copy
             values = [*batch.values] or [None] * len(batch)
             self.batch = replace(batch, values=values, ttls_ms={**batch.ttls_ms})
@@ -138,7 +143,7 @@ class Evaluator:
             assert i >= len(batch) or self.logged[i] == b.REPEATED, "R6: a repeat has no effect"
         added = data_bytes_added(self.writes, {key: self.before[key] for key in self.writes})
         is_partial = batch.is_bundle and b.REPEATED in self.logged
-        replacement = self.batch if is_partial or self.batch is not batch else None
+        replacement = self.batch if is_partial or self.batch is not self._original else None
         return Evaluation(self.writes, bytes(self.logged), added, self._reply(), replacement)
 
     def _evaluate_each(self, digests: bytes, blocked: Collection[int] = ()) -> None:
@@ -191,6 +196,11 @@ class Evaluator:
             return
         if not is_written:
             self.outcomes[i] = self.logged[i] = b.ABSENT
+            return
+        if self._limits and self.batch.values and (full := self._limits.refusal(key, record, self.batch.values[i])):
+            self.returned.pop(i, None)
+            self.logged[i] = b.OVER_QUOTA
+            self._fail([i], full)
             return
         self.seq += 1
         if self._refreshed:
@@ -292,8 +302,8 @@ class Evaluator:
             self._evaluate_hold(digests)
             return
         if step.kind == SETTLE and not self.seen:  # return the number of remaining holds
-            # The writes are committed, so they apply even if max_payload or free memory has shrunk since the hold.
-            self._sizes, self._is_full = b.Sizes(1 << 40), False
+            # The writes are committed, so they apply even if max_payload, free memory or a quota has shrunk.
+            self._sizes, self._is_full, self._limits = b.Sizes(1 << 40), False, None
             self._log_room = self._reply_room = self._sizes.batch
             self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
         self._evaluate_each(digests)
@@ -349,6 +359,10 @@ class Evaluator:
         """Fail all operations of an atomic batch because one of them was refused."""
         cause = next(i for i in operations if i in self.failures)
         index = cause - operations.start - head_count(self.batch.kinds[operations.start :])
+        if self.logged[cause] == b.OVER_QUOTA:  # a repeat of any of the operations must name the quota too
+            self._fail(operations, QuotaExceeded(self.failures[cause].get("message", ""), cause=index))
+            self._reset(operations, b.REFUSED, b.OVER_QUOTA)
+            return
         failure = PreconditionFailed(
             f"operation {index} of the atomic batch was refused; nothing was written", cause=index
         )
@@ -391,6 +405,9 @@ class Evaluator:
         elif first.outcome in (b.REFUSED, b.UNDONE):
             message = "the request was refused the first time; read the key again"
             self._fail([i], PreconditionFailed(message))
+        elif first.outcome == b.OVER_QUOTA:
+            message = "the keyspace was above its quota the first time; make room, and use a new request_id"
+            self._fail([i], QuotaExceeded(message))
         elif first.outcome in b.APPLIED:
             self._set_result(i, first.version, first.outcome)
             if first.returned is not None:
@@ -511,7 +528,9 @@ def not_kept() -> BusKVError:
 
 
 def rewritten(logged: LoggedBatch, replacement: Batch) -> LoggedBatch:
-    """Return `logged` with the results of commands in place of their arguments, and without unevaluated operations."""
+    """Return `logged` with default TTLs and the results of commands, and without unevaluated operations."""
+    if b.REPEATED not in logged.outcomes:
+        return replace(logged, batch=replacement)
     taken = [i for i, outcome in enumerate(logged.outcomes) if outcome != b.REPEATED]
     outcomes = bytes([logged.outcomes[i] for i in taken])
     digests = b"".join([logged.digests[4 * i : 4 * i + 4] for i in taken])

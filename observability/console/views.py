@@ -9,7 +9,7 @@ from typing import Literal, TypedDict
 from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.messages.events import ClusterOperation
-from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
+from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode, limits_of
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.status import ClusterStats
 from bus_kv.tools.cli.output import picked
@@ -50,6 +50,8 @@ class ClusterShown(TypedDict):
     keys: int | None
     bytes: int | None
     keyspaces: list[str]
+    limits: list[dict[str, object]]
+    """Each visible keyspace with its size and its limits."""
     operations: list[ClusterOperation]
     backlogs: int
     takeovers: list[TakeoverShown]
@@ -85,6 +87,7 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
     if problem or not health:
         status, reasons = "unknown", [problem or "checking"]
 
+    sizes = stats.keyspace_bytes(map) if stats else {}
     # A suspicion may end without an event, for example with its coordinator.
     epochs = {(group.id, group.epoch) for group in map.groups}
     takeovers = [t for i, t in monitor.takeovers.items() if t["state"] != "detecting" or i in epochs]
@@ -99,6 +102,7 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
         "keys": stats.keys if stats else None,
         "bytes": stats.bytes if stats else None,
         "keyspaces": map.visible_keyspaces,
+        "limits": [{"name": n, "bytes": sizes.get(n), **limits_of(map.keyspaces[n])} for n in map.visible_keyspaces],
         "operations": [*operations_in(map, progress_in(reports.values()))],
         "backlogs": monitor.backlogs,
         "takeovers": sorted(takeovers, key=lambda takeover: -takeover["time_ms"]),

@@ -53,6 +53,7 @@ from tests.support.maps import PREFIX, WHOLE
 ANSWER_WITHIN_S = 120.0
 CHUNK_BYTES = 8000
 INCARNATION = "incarnation"
+DEFAULT_KNOBS = Knobs(duckdb_memory_mb=768, oplog_keep_s=1e9, oplog_keep_mb=1 << 30, dedup_window_ms=10**12)
 S1 = ShardBounds(WHOLE[0], WHOLE[1], "default", "s1")
 
 
@@ -69,12 +70,11 @@ def open_state(
     checkpoint_wal_bytes: int = CHECKPOINT_WAL_BYTES,
     **knobs: Any,
 ) -> StateStore:
-    defaults = Knobs(duckdb_memory_mb=768, oplog_keep_s=1e9, oplog_keep_mb=1 << 30, dedup_window_ms=10**12)
     if incarnation == INCARNATION and not any(directory.glob("*")):
         directory.mkdir(parents=True, exist_ok=True)
         (directory / STATE_NAME).write_bytes(_new_file())
     with patch("nodes.storage.state.store.CHECKPOINT_WAL_BYTES", checkpoint_wal_bytes):
-        return StateStore(directory, incarnation, replace(defaults, **knobs), can_replay, format)
+        return StateStore(directory, incarnation, replace(DEFAULT_KNOBS, **knobs), can_replay, format)
 
 
 @cache

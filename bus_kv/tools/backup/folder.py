@@ -101,6 +101,9 @@ class Saved:
     base: str
     """The full backup at the start of the chain."""
     chain: Chain
+    history_s: int | None = None
+    default_ttl_ms: int | None = None
+    quota_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from typing import Any
 from bus_kv.client.admin import min_copies_for
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.watch import Cursor
 from bus_kv.tools.backup.fill import fill, importable, patiently
 from bus_kv.tools.backup.folder import Folder, Manifest
@@ -65,6 +66,7 @@ async def restore(
                 split_at=saved.split_at,
                 shards=max(saved.shards, 1) if saved.policy == "hash" else None,
                 min_copies=min_copies_for(saved.replication_factor, map),
+                **limits_of(saved),
             )
             staged[name] = asyncio.ensure_future(staging)
             await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name

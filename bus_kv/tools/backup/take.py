@@ -19,6 +19,7 @@ from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.admin_replies import TakenCut
 from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
 from bus_kv.tools.backup.export import export, refreshed
@@ -165,7 +166,7 @@ class Backup:
                 if self._restarts[name] > RESTARTS_MAX:
                     raise BackupError(
                         f"keyspace {name} loses its history faster than it is read ({reason}): raise "
-                        "the knobs oplog_keep_s and oplog_keep_mb on all nodes"
+                        "its history_s, or the knobs oplog_keep_s and oplog_keep_mb on all nodes"
                     ) from None
                 self._note(f"the backup of keyspace {name} begins again, in full: {reason}")
                 await self._discard(name)
@@ -267,6 +268,7 @@ class Backup:
             previous=previous,
             base=base,
             chain=chain,
+            **limits_of(at_cut),
         )
 
 

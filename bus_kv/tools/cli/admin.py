@@ -16,9 +16,10 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import KeyspaceSettings
 from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep, SplitShards, StepKind
 from bus_kv.protocol.codec import shaped, unshaped
-from bus_kv.protocol.public_map import DeletedKeyspace, DeletedShard, PublicMap, ServedGroup
+from bus_kv.protocol.public_map import LIMITS, DeletedKeyspace, DeletedShard, PublicMap, ServedGroup, limits_of
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import ShardMap, majority, settings_of
+from bus_kv.protocol.status import ClusterStats
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.data import Level
 from bus_kv.tools.cli.output import bound_text, ids_text
@@ -112,6 +113,8 @@ def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
     value = settings.get(name)
     if name == "min_copies" and value is None:
         return f"{majority(settings['replication_factor'])} (a majority)"
+    if name in LIMITS and value is None:
+        return "none"
     if isinstance(value, bool):
         return "on" if value else "off"
     return None if value is None else str(value)
@@ -133,6 +136,11 @@ async def config_set(
       the new factor has the data; to avoid that, set min_copies until the copy is complete.
     - min_copies: the disks that a request at quorum needs. The default, 0, means a majority of the replication
       factor. With fewer, a keyspace serves through more failures, but the loss of a minority can lose its writes.
+    - history_s (seconds, or none): how long history is kept, instead of the nodes' oplog_keep_s. Watches need a
+      minute, so that much is kept even with 0.
+    - default_ttl_ms (milliseconds, or none): the TTL of later writes that name none.
+    - quota_bytes (bytes of keys and values, or none): above it, writes that grow the keyspace fail with
+      QUOTA_EXCEEDED.
 
     Cluster settings:
 
@@ -162,7 +170,9 @@ config_set.__doc__ = str(config_set.__doc__).replace(
 )
 
 
-def _parse_setting(name: str, text: str) -> str | float | bool:
+def _parse_setting(name: str, text: str) -> str | float | bool | None:
+    if name in LIMITS and text == "none":
+        return None
     kind = CLUSTER_SETTINGS[name][0] if name in CLUSTER_SETTINGS else int
     if name == "consistency":
         if text not in [*Level]:
@@ -404,21 +414,27 @@ class Policy(StrEnum):
 
 
 async def keyspaces_list(call: Call) -> None:
-    """List the keyspaces.
+    """List the keyspaces with their settings, limits and sizes. A size is a few seconds old.
 
     - `bus-kv keyspaces list`
     """
-    map = await call.with_client(lambda db: db.map())
-    keyspaces, rows = [], []
+
+    async def read(db: Client) -> tuple[PublicMap, ClusterStats]:
+        return await db.map(), await db.stats()
+
+    map, stats = await call.with_client(read)
+    keyspaces, rows, sizes = [], [], stats.keyspace_bytes(map)
     for name, settings in map.keyspaces.items():
         shards, staged = [shard.id for shard in map.shards if shard.keyspace == name], map.staged.get(name)
         keyspaces.append(
-            {"keyspace": name, **unshaped(settings), "shards": shards} | ({"staged": staged} if staged else {})
+            {"keyspace": name, **unshaped(settings), "shards": shards, "bytes": sizes[name]}
+            | ({"staged": staged} if staged else {})
         )
         title = f"{name} (staged for {staged.target})" if staged else name
-        rows.append([title, settings.policy, settings.replication_factor, settings.consistency, len(shards)])
+        row = [title, settings.policy, settings.replication_factor, settings.consistency, len(shards), sizes[name]]
+        rows.append([*row, *limits_of(settings).values()])
     call.out.document({"keyspaces": keyspaces})
-    call.out.table(["keyspace", "policy", "replication_factor", "consistency", "shards"], rows)
+    call.out.table(["keyspace", "policy", "replication_factor", "consistency", "shards", "bytes", *LIMITS], rows)
 
 
 async def keyspaces_create(
@@ -432,6 +448,9 @@ async def keyspaces_create(
     replication_factor: Annotated[int | None, typer.Option(help="replicas per key")] = None,
     min_copies: Annotated[int | None, typer.Option(help="disks that quorum needs, if fewer than a majority")] = None,
     consistency: Annotated[Level | None, typer.Option(help="default level of requests")] = None,
+    history_s: Annotated[int | None, typer.Option(help="seconds of history, instead of the cluster's")] = None,
+    default_ttl_ms: Annotated[int | None, typer.Option(help="TTL of writes that name none")] = None,
+    quota_bytes: Annotated[int | None, typer.Option(help="size above which the keyspace cannot grow")] = None,
     group: InGroup = None,
 ) -> None:
     """Create a keyspace. Its keys are independent of the keys in other keyspaces.
@@ -443,6 +462,7 @@ async def keyspaces_create(
     - `bus-kv keyspaces create logs --consistency one`
     - `bus-kv keyspaces create people --split-at h --split-at p`
     - `bus-kv keyspaces create users --policy hash --shards 8`
+    - `bus-kv keyspaces create sessions --default-ttl-ms 3600000 --history-s 0 --quota-bytes 1000000000`
     """
     created = await call.with_client(
         lambda db: db.create_keyspace(
@@ -454,6 +474,9 @@ async def keyspaces_create(
             shards=shards,
             group=group,
             min_copies=min_copies,
+            history_s=history_s,
+            default_ttl_ms=default_ttl_ms,
+            quota_bytes=quota_bytes,
         )
     )
     call.out.document(created)

@@ -31,6 +31,7 @@ from bus_kv.tools.cli.upgrade import summary_of
 
 COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""
+QUOTA_NOTED_SHARE = 0.9
 _RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
 _REACH_FLOOR = (
     "start the missing nodes, or add one; to accept fewer copies: bus-kv config set min_copies 1 --keyspace NAME"
@@ -84,6 +85,7 @@ async def _examine(db: Client) -> list[Finding]:
         await _serving(db, health, map),
         *[_warning(text) for text in health.warnings],
         *_keyspaces(map),
+        *_quotas(map, stats),
         _members(stats, health.serving),
         _zones(stats),
         *_payload(health),
@@ -185,6 +187,19 @@ def _steps_to_restore(plan: RecoveryPlan, map: PublicMap) -> list[str]:
     options = "".join([f" --keyspace {name}" for name in sorted(keyspaces - map.staged.keys())])
     restore = [f"`bus-kv restore FOLDER --replace{options}`"] if options else []
     return [*[f"`bus-kv shards delete {id} --force`" for id in gone], *restore]
+
+
+def _quotas(map: PublicMap, stats: ClusterStats) -> list[Finding]:
+    """Report the keyspaces that are above their quota, and note those that are near it."""
+    findings = []
+    for name, size in stats.keyspace_bytes(map).items():
+        quota = map.keyspaces[name].quota_bytes
+        if size and quota and size >= QUOTA_NOTED_SHARE * quota:
+            found = f"keyspace {name} has {size:,} bytes, and its quota is {quota:,}"
+            found += ", so it refuses writes that grow it" if size > quota else ""
+            advice = f"delete keys, or run `bus-kv config set quota_bytes BYTES --keyspace {name}`"
+            findings.append(Finding("quota", size <= quota, found, advice))
+    return findings
 
 
 def _keyspaces(map: PublicMap) -> list[Finding]:

@@ -17,9 +17,10 @@ import typer
 from bus_kv.client.admin import min_copies_for
 from bus_kv.client.client import Client
 from bus_kv.client.queries import SCAN, pages
-from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
+from bus_kv.errors import BusKVError, Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import shaped, unshaped
+from bus_kv.protocol.public_map import KeyspaceLimits, limits_of
 from bus_kv.protocol.requests import given
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
@@ -116,7 +117,7 @@ async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | 
         files = await in_thread(lambda: chains(folder, manifest, names))
         keyspaces = {
             name: DumpedKeyspace(
-                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None
+                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None, **limits_of(s)
             )
             for name, s in manifest.keyspaces.items()
             if name in files
@@ -148,8 +149,14 @@ async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
                 yield DumpRow(name, item["key"], item["value"], item["version"], item.get("expires_at"))
 
 
-async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKeyspace], rename: str | None) -> None:
-    """Create the keyspaces of a dump that do not exist (D4). `rename` is a new name for its only keyspace."""
+async def create_keyspaces(
+    call: Call, db: Client, keyspaces: dict[str, DumpedKeyspace], rename: str | None
+) -> dict[str, KeyspaceLimits]:
+    """Create the keyspaces of a dump that do not exist (D4). `rename` is a new name for its only keyspace.
+
+    Return the limits for `adopt_limits`. Set before the rows, a quota could refuse some of them, and a default TTL
+    would end those that had none.
+    """
     if rename is not None:
         if len(keyspaces) > 1:
             raise UsageError(
@@ -157,7 +164,7 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKe
                 "option out, or make a dump of one keyspace with bus-kv dump --keyspace"
             )
         keyspaces = dict(zip([rename], keyspaces.values(), strict=False))
-    map = await db.map()
+    map, limits = await db.map(), dict[str, KeyspaceLimits]()
     for name, settings in keyspaces.items():
         factor, level = settings.replication_factor, settings.consistency
         if name not in map.keyspaces:
@@ -170,14 +177,38 @@ async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, DumpedKe
                 min_copies=min_copies_for(factor, map),
             )
             call.out.note(f"created keyspace {name}")
+            limits[name] = limits_of(settings)
             continue
-        now, changes = unshaped(map.keyspaces[name]), {"replication_factor": factor, "consistency": level}
+        now, changes = unshaped(map.keyspaces[name]), dict[str, object](replication_factor=factor, consistency=level)
         is_initial = name == "default" and now.items() >= unshaped(Keyspace().public()).items()
-        if is_initial and now | changes != now and not [e async for e in db.scan(limit=1)]:
+        is_unused = is_initial and not [e async for e in db.scan(limit=1)]
+        if is_unused and now | changes != now:
             with contextlib.suppress(Forbidden, PreconditionFailed):
                 await db.admin("config", changes)
                 now |= changes
                 call.out.note(f"keyspace default: replication_factor {factor}, consistency {level}")
+        if is_unused:
+            limits[name] = limits_of(settings)
+        else:
+            changes |= limits_of(settings)
         for setting, value in {"policy": settings.policy, **changes}.items():
-            if now[setting] != value:
-                call.out.warning(f"keyspace {name} exists and keeps its {setting} {now[setting]}; the dump has {value}")
+            if (own := now.get(setting)) != value:
+                own, value = ["none" if each is None else each for each in (own, value)]
+                call.out.warning(f"keyspace {name} exists and keeps its {setting} {own}; the dump has {value}")
+    return limits
+
+
+async def adopt_limits(call: Call, db: Client, name: str, limits: KeyspaceLimits) -> None:
+    """Give a loaded keyspace the limits of its source, unless it has its own. A failure is only a warning."""
+    for setting, value in limits.items():
+        if value is None or (own := getattr((await db.map()).keyspaces[name], setting)) == value:
+            continue
+        if own is not None:
+            call.out.warning(f"keyspace {name} keeps its {setting} {own}; the source has {value}")
+            continue
+        try:
+            await db.admin("config", {"keyspace": name, setting: value})
+            call.out.warning(f"keyspace {name} now has {setting} {value}, as the source has")
+        except BusKVError as error:
+            command = f"bus-kv config set {setting} {value} --keyspace {name}"
+            call.out.warning(f"{setting} is not set ({error.message}); to set it, run `{command}`")

@@ -20,7 +20,7 @@ from bus_kv.client.client import Client
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import Consistency
-from bus_kv.tools.cli.dump import create_keyspaces
+from bus_kv.tools.cli.dump import adopt_limits, create_keyspaces
 from bus_kv.tools.cli.load_bucket import BucketCopy, Destination, ExtraKeys
 from bus_kv.tools.cli.progress import load_bar
 from bus_kv.tools.load.bucket import Bucket
@@ -214,11 +214,11 @@ class _Loader:
         """Load the file. Raises RowsError, BusKVError, or CommandFailed if the progress cannot be saved."""
         shape = replace(self.shape, value_bytes_max=(await db.health()).value_bytes_max)
         file: RowFile
-        dump = None
+        dump, limits = None, {}
         if self.kind is FileFormat.JSONL and shape.is_plain:
             file = dump = await self._read(lambda: DumpReader(self.stream))
             if dump.contents is not None:
-                await create_keyspaces(self.call, db, dump.contents.keyspaces, self.keyspace)
+                limits = await create_keyspaces(self.call, db, dump.contents.keyspaces, self.keyspace)
                 known = (await db.map()).keyspaces
                 self._at_quorum = {name for name in known if known[name].consistency == "one"}
         else:
@@ -247,6 +247,8 @@ class _Loader:
             finally:
                 if self.saved is not None and (self.is_finished or self.done.position == Position()):
                     self.saved.remove()
+        for name, own in limits.items():
+            await adopt_limits(self.call, db, name, own)
         if dump and dump.is_partial_scan:
             self.call.out.warning(
                 "the scan stopped at its --limit, so keys may be missing: use bus-kv dump for all keys"

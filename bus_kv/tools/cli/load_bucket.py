@@ -20,6 +20,7 @@ from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, RequestError
 from bus_kv.protocol.batch import check_keys, check_values
 from bus_kv.tools.cli.command import Call, CommandFailed
+from bus_kv.tools.cli.dump import adopt_limits
 from bus_kv.tools.cli.output import ids_text, show
 from bus_kv.tools.cli.progress import load_bar
 from bus_kv.tools.load.bucket import Bucket, BucketChange
@@ -81,6 +82,8 @@ class BucketCopy:
                     total=count + self.bucket.pending,
                     description=f"{self.rows:,} rows, {self.rows / self.seconds:,.0f} rows/s",
                 )
+        if self.extra_keys is not ExtraKeys.KEEP:  # or the limits would apply to the keys of other programs
+            await self._with_retries(lambda: adopt_limits(self.call, db, self.where["keyspace"], self.bucket.limits))
         if self.follow:
             await self._follow(db, started_s)
 

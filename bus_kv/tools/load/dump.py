@@ -44,6 +44,9 @@ class DumpedKeyspace(msgspec.Struct, omit_defaults=True):
     consistency: Literal["one", "quorum", "all"]
     shards: int | None = None
     """The number of shards of a hash keyspace."""
+    history_s: int | None = None
+    default_ttl_ms: int | None = None
+    quota_bytes: int | None = None
 
 
 class Contents(msgspec.Struct):

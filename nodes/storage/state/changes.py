@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, clipped_origins
-from bus_kv.protocol.ranges import Ranges, keyspace_in
+from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, Origin, clipped_origins
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.layout import Scope
@@ -75,8 +75,8 @@ def read_forgotten(db: DuckDBPyConnection, ranges: Ranges) -> list[Forgotten]:
 def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: dict[str, int]) -> None:
     """Record the newest version of the oplog rows that meet a condition, before they are deleted.
 
-    There is one record per origin. Versions of different origins do not order their rows by age: a taker's rows from
-    before a hand-over have higher versions than the giver's newest.
+    There is one record per origin and keyspace. Versions of different origins do not order their rows by age: a taker's
+    rows from before a hand-over have higher versions than the giver's newest.
     """
     before = [*map(Forgotten._make, db.execute("FROM state.forgotten").fetchall())]
     after: set[Forgotten] = set()
@@ -85,7 +85,7 @@ def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, para
             ranges = file.layout.owners[name].ranges
             after |= {row for row in before if ranges and ranges[0] < row.high and row.low < ranges[-1]}
         oplog = rows_of(file.scopes[name], "oplog")
-        origins = clipped_origins(mark.origins, mark.ranges)
+        origins = [*_by_keyspace(clipped_origins(mark.origins, mark.ranges))]
         if oplog is None or not origins:
             continue
         statement = (
@@ -105,3 +105,12 @@ def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, para
     if after and after != {*before}:
         columns = [[*column] for column in zip(*after, strict=True)]
         db.execute(f"INSERT INTO state.forgotten SELECT {', '.join(['unnest(?)'] * len(columns))}", columns)
+
+
+def _by_keyspace(origins: Iterable[Origin]) -> Iterator[Origin]:
+    """Split the origins that span two keyspaces. Only a hash keyspace can adjoin the next one, so none spans three."""
+    for origin in origins:
+        _, bound = token_range(origin.start[:PREFIX_BYTES])
+        yield origin._replace(end=min(bound, origin.end))
+        if bound < origin.end:
+            yield origin._replace(start=bound)

@@ -252,7 +252,7 @@ class StateFile:
                 if room <= 0:
                     return False
         self._dead_from = {}
-        _recount_lots(db, space)
+        recount_lots(db, f"space = {space}")
         return True
 
     @property
@@ -331,9 +331,8 @@ def transaction(db: DuckDBPyConnection, read_only: bool = False) -> Iterator[Non
         raise
 
 
-def _recount_lots(db: DuckDBPyConnection, space: int) -> None:
-    """Deleted rows must no longer count towards the size limit of the history."""
-    here = f"space = {space}"
+def recount_lots(db: DuckDBPyConnection, here: str) -> None:
+    """Deleted rows must no longer count towards the size limit of the history. `here` selects the lots."""
     rows = " UNION ALL ".join([f"SELECT lot FROM state.{name} WHERE {here}" for name in HISTORY])
     kept = f"(SELECT lot, count(*) AS kept FROM ({rows}) GROUP BY lot)"
     db.execute(f"DELETE FROM state.lots WHERE {here} AND lot NOT IN (SELECT lot FROM {kept})")

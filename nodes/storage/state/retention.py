@@ -1,23 +1,30 @@
 """Retention deletes history by age and size, and requests once they leave the deduplication window.
 
 Ages are measured in log time, so a paused node deletes no request whose repeat must still get its first result (R6).
+
+`apply` drops whole lots when they are older than the longest history of any keyspace, or exceed the size limit. `thin`
+deletes the rows of the keyspaces with a shorter history from the lots that remain.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
 from duckdb import DuckDBPyConnection
 
 from bus_kv.knobs import Knobs
-from nodes.storage.schema import REQUEST_KEY
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
+from nodes.storage.schema import REQUEST_KEY, scalar, within
 from nodes.storage.state.changes import note_forgotten
-from nodes.storage.state.file import LayoutChange, StateFile
+from nodes.storage.state.file import LayoutChange, StateFile, recount_lots
 from nodes.storage.state.layout import Layout
 
 DEDUPLICATED_MAX = 16
 """Maximum number of former owners whose requests are deduplicated in one pass. Flushes wait for the pass."""
+THINNED_ROWS_MAX = 500_000
+"""Rows that one step of `thin` examines, unless a single lot has more. Flushes wait for the step."""
 _DROPPED_LOTS = """
 SELECT lot FROM (
     SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms
@@ -50,12 +57,34 @@ class Retention:
         self._knobs = knobs
         self._deduplicated: set[int] = set()
         """Former owners whose requests are already deduplicated."""
+        self._thinned: dict[tuple[int, Ranges], int] = {}
+        """(time to keep in ms, tokens) -> the lot up to which these tokens have no history left."""
 
-    def apply(self, file: StateFile) -> None:
-        """Run one pass of retention. Raises duckdb.Error."""
+    def thin(self, file: StateFile, history_ms: Mapping[bytes, int]) -> bool:
+        """Delete some history that is kept for less than the longest time. Return whether more is due.
+
+        `history_ms` has the keyspaces with their own setting, by prefix. Raises duckdb.Error.
+        """
+        tokens = self._tokens_by_keep_ms(history_ms)
+        shorter = [(keep_ms, own) for keep_ms, own in tokens.items() if keep_ms < max(tokens)]
+        self._thinned = {rule: self._thinned.get(rule, -1) for rule in shorter}
+        has_more = False
+        for rule, done in self._thinned.items():
+            self._thinned[rule], is_cut_short = file.do(partial(_thin, file, *rule, done))
+            has_more |= is_cut_short
+        return has_more
+
+    def _tokens_by_keep_ms(self, history_ms: Mapping[bytes, int]) -> dict[int, Ranges]:
+        tokens = {int(self._knobs.oplog_keep_s * 1000): ALL_TOKENS - Ranges.of(map(token_range, history_ms))}
+        for prefix, keep_ms in history_ms.items():
+            tokens[keep_ms] = tokens.get(keep_ms, NO_TOKENS) | Ranges(token_range(prefix))
+        return tokens
+
+    def apply(self, file: StateFile, history_ms: Mapping[bytes, int]) -> None:
+        """Run one pass of retention. For `history_ms` see `thin`. Raises duckdb.Error."""
         # A separate transaction: readers must stop referring to another owner's floors before these rise.
         file.change(partial(_copy_floors, file.layout))
-        file.change(partial(self._forget, file))
+        file.change(partial(self._forget, file, max(self._tokens_by_keep_ms(history_ms))))
         owners = file.layout.owners.values()
         former = {n for owner in owners for n in owner.sources} - {o.number for o in owners}
         for number in sorted(former - self._deduplicated, reverse=True)[:DEDUPLICATED_MAX]:
@@ -63,25 +92,19 @@ class Retention:
             self._deduplicated.add(number)
         self._deduplicated &= former
 
-    def _forget(self, file: StateFile, db: DuckDBPyConnection) -> LayoutChange:
-        self._forget_history(file, db)
+    def _forget(self, file: StateFile, keep_ms: int, db: DuckDBPyConnection) -> LayoutChange:
+        self._forget_history(file, keep_ms, db)
         layout = self._forget_requests(file, db)
         db.execute(_FORGET_CLIENTS, [self._knobs.dedup_clients_max, [o.number for o in layout.owners.values()]])
         return LayoutChange(layout)
 
-    def _forget_history(self, file: StateFile, db: DuckDBPyConnection) -> None:
-        now_ms = max([mark.time_ms for mark in file.marks.values()], default=0)
-        oldest_ms = now_ms - int(self._knobs.oplog_keep_s * 1000)
+    def _forget_history(self, file: StateFile, keep_ms: int, db: DuckDBPyConnection) -> None:
+        oldest_ms, is_kept = _now_ms(file) - keep_ms, _is_loading(file)
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self._knobs.oplog_keep_mb * 2**20}
-        # An unfinished snapshot keeps its rows: without its mark, their loss could not be recorded.
-        loading = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
-        is_kept = f"lot IN (SELECT lot FROM state.lots WHERE list_contains({loading}::BIGINT[], owner))"
         is_dropped = f"lot IN ({_DROPPED_LOTS}) AND NOT {is_kept}"
         is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
         for condition, parameters in ((is_dropped, kept), (is_old, {})):
-            note_forgotten(db, file, condition, parameters)
-            for table in file.history_tables:
-                db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
+            _delete_history(db, file, condition, parameters)
         db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
 
     def _forget_requests(self, file: StateFile, db: DuckDBPyConnection) -> Layout:
@@ -112,6 +135,42 @@ class Retention:
             sources = {n: last for n, last in owner.sources.items() if (owner.number, n) in used}
             layout = layout.with_owner(name, replace(owner, sources=sources))
         return layout
+
+
+def _now_ms(file: StateFile) -> int:
+    return max([mark.time_ms for mark in file.marks.values()], default=0)
+
+
+def _is_loading(file: StateFile) -> str:
+    """Return the condition for the lots of unfinished snapshots. Without a mark, their loss could not be recorded."""
+    owners = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
+    return f"lot IN (SELECT lot FROM state.lots WHERE list_contains({owners}::BIGINT[], owner))"
+
+
+def _delete_history(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: dict[str, int]) -> None:
+    note_forgotten(db, file, condition, parameters)
+    for table in file.history_tables:
+        db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
+
+
+def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPyConnection) -> tuple[int, bool]:
+    """Delete old rows of these tokens from the lots after `done`. Return the new `done`, and whether to go on now.
+
+    `done` passes the lots that are old as a whole, or each pass would read the keys of all old rows. A step takes a
+    limited number of them. The last step also searches the later lots, because a chunk's lot has rows of any age.
+    """
+    is_old = f"time_ms < {_now_ms(file) - keep_ms} AND NOT {_is_loading(file)}"
+    later = f"FROM state.lots WHERE lot > {done}"
+    end = scalar(db, f"SELECT min(lot) {later} AND NOT ({is_old})")
+    old = f"{later} AND lot < {_NO_END[0] if end is None else end}"
+    steps = f"SELECT lot, sum(written) OVER (ORDER BY lot) - written < {THINNED_ROWS_MAX} AS is_taken {old}"
+    statement = f"SELECT coalesce(max(lot) FILTER (is_taken), {done}), count(*) FILTER (NOT is_taken) FROM ({steps})"
+    last, left = db.execute(statement).fetchall()[0]
+    taken = f"lot > {done} AND lot <= {last}"
+    is_due = taken if left else f"lot > {done} AND (lot <= {last} OR {is_old})"
+    _delete_history(db, file, f"{is_due} AND {within(tokens)}", {})
+    recount_lots(db, taken)
+    return last, bool(left)
 
 
 def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:

@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -63,7 +63,6 @@ SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
 EXPIRY_INTERVAL_S = 0.5
 """Interval at which expired read transactions of SQL queries are ended."""
-RETENTION_INTERVAL_S = 60.0
 IDLE_S = 2.0
 """Maintenance interval while no flushes arrive."""
 CHECKPOINT_PAUSE = 20
@@ -130,6 +129,8 @@ class StateStore:
         self.flushes, self.checkpoints = Durations(), Durations()
         self._clock = Clock()
         self._retention = Retention(knobs)
+        self.history_ms: Callable[[], Mapping[bytes, int]] = dict
+        """Returns the keyspaces' own retention times, by prefix. The flush thread calls it. Set it before `start`."""
         self._checkpoint_wal_bytes = min(CHECKPOINT_WAL_BYTES, (budget.duckdb_mb << 20) // CHECKPOINT_MEMORY_SHARE)
         self._checkpoint_interval_ns = int(knobs.checkpoint_interval_s * SECOND_NS)
         self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
@@ -143,9 +144,10 @@ class StateStore:
         self._format, self._conversion = format, convert(self._file)
         self._chores = [
             _Chore("the conversion to format 2", self._convert, IDLE_S),
-            _Chore("retention", self._retain, RETENTION_INTERVAL_S),
+            _Chore("retention", self._retain, knobs.retention_interval_s),
+            _Chore("the retention of keyspaces", self._thin, knobs.retention_interval_s),
             _Chore("the deletion of dead rows", self._delete_dead, 0.0),
-            _Chore("the deletion of large values", self._collect, RETENTION_INTERVAL_S),
+            _Chore("the deletion of large values", self._collect, knobs.retention_interval_s),
             _Chore("the listing of the oplog's keys", self._list_keys, LISTING_INTERVAL_S),
         ]
         self._failures: dict[str, list[str]] = {}
@@ -525,8 +527,11 @@ class StateStore:
         return not self._file.is_converted
 
     def _retain(self) -> bool:
-        self._retention.apply(self._file)
+        self._retention.apply(self._file, self.history_ms())
         return False
+
+    def _thin(self) -> bool:
+        return self._retention.thin(self._file, self.history_ms())
 
     def _delete_dead(self) -> bool:
         """Drop all spaces without owners, and delete one slice of dead rows."""

@@ -1,6 +1,6 @@
 // The page Cluster: nodes with their replicas, shards, operations in progress, and takeovers.
 import { badge, html, link, panel, table } from "./ui.js";
-import { bytes, count, percent, plural, rate, time } from "./ui.js";
+import { bytes, count, duration, percent, plural, rate, time } from "./ui.js";
 
 export const title = "Cluster";
 export const feeds = () => ({ shards: {} });
@@ -36,6 +36,7 @@ export function render({ cluster, shards = [] }, parameters) {
       <div class="stack">
         <section class="nodes ${isMany && "many"}" aria-label="Nodes" tabindex="0">${nodes.map((n) => nodeColumn(n, held, isMany))}</section>
         ${shardTable(shards.map(current), parameters)}
+        ${keyspaceTable(cluster.limits)}
       </div>
       <div class="stack">
         ${panel("Problems and work under way", html`<div class="short scroll" tabindex="0"><ul class="list">${problems}</ul>${underWay({ ...cluster, backup }, !problems.length)}</div>`)}
@@ -79,6 +80,23 @@ function nodeColumn(node, groups, isMany) {
       ${figure("Memory", bytes(node.memory_bytes))}
     </dl>
     <ul class="replicas">${replicas}${!replicas.length && html`<li class="none dim">${tone === "bad" ? "no longer in any group" : "no replicas"}</li>`}</ul></article>`;
+}
+
+function keyspaceTable(keyspaces = []) {
+  const isOver = (k) => k.quota_bytes != null && k.bytes > k.quota_bytes;
+  const history = (s) => (s == null ? "default" : s ? duration(1000 * s) : "for watches");
+  const columns = [
+    ["Keyspace", (k) => html`<a href="${link("data", { keyspace: k.name })}">${k.name}</a>`],
+    ["Size", (k) => (isOver(k) ? badge("bad", `${bytes(k.bytes)}, full`) : bytes(k.bytes)), "n"],
+    ["Quota", (k) => bytes(k.quota_bytes), "n"],
+    ["Default TTL", (k) => duration(k.default_ttl_ms), "n"],
+    ["History", (k) => history(k.history_s), "n"],
+  ];
+  // Full keyspaces come first, then the largest.
+  const sorted = keyspaces.toSorted((a, b) => isOver(b) - isOver(a) || b.bytes - a.bytes);
+  const rest = keyspaces.length - PAGE_SHARDS;
+  const more = rest > 0 && html`<p class="foot">and ${count(rest)} more: bus-kv keyspaces list</p>`;
+  return panel("Keyspaces", html`${table("Keyspaces", columns, sorted.slice(0, PAGE_SHARDS))}${more}`);
 }
 
 function shardTable(shards, parameters) {

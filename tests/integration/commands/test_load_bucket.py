@@ -342,3 +342,16 @@ async def test_a_bucket_on_another_server_and_its_errors(cluster: Cluster, db: b
 )
 async def test_wrong_options_are_usage_errors(options: str) -> None:
     assert (await run_module("bus_kv", "load", *options.split())).code == 2
+
+
+async def test_the_keyspace_gets_the_limits_of_the_bucket(cluster: Cluster, db: bus_kv.Client) -> None:
+    source = await Source(cluster).create(max_age=HOUR_MS * 10**6, max_bytes=10**6)
+    await source.put("a", b"1")
+    await db.create_keyspace("copy")
+    await db.create_keyspace("own", quota_bytes=5000)
+    await db.create_keyspace("mixed")
+    for name, options in (("copy", ()), ("own", ()), ("mixed", ("--extra-keys", "keep"))):
+        ran = await cluster.command("load", "--from-bucket", source.name, "--keyspace", name, *options)
+        assert ran.code == 0, ran.err
+    limits = {name: (k.default_ttl_ms, k.quota_bytes) for name, k in (await db.map()).keyspaces.items()}
+    assert limits == {"default": (None, None), "copy": (HOUR_MS, 10**6), "own": (HOUR_MS, 5000), "mixed": (None, None)}

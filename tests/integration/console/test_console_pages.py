@@ -145,6 +145,14 @@ async def test_cluster_shows_nodes_replicas_and_shards(page: Page, cluster: Clus
     await expect(column(page, "Shards", 6)).to_have_text(re.compile(r"^1\d\d$"))
 
 
+async def test_cluster_shows_the_size_and_the_limits_of_a_keyspace(page: Page, db: Client):
+    await db.create_keyspace("limited", group="g1", quota_bytes=100, default_ttl_ms=90_000, history_s=0)
+    await db.put("k", "x" * 199, keyspace="limited")
+    row = page.locator('[aria-label="Keyspaces"] tr', has_text="limited").locator("td")
+    await expect(row).to_have_text(["limited", "200 B, full", "100 B", "01:30", "for watches"])
+    await db.delete_keyspace("limited", force=True)
+
+
 async def test_a_hidden_tab_has_no_verdict_because_it_no_longer_asks(page: Page):
     hide = """(value) => {
       Object.defineProperty(document, "hidden", { value, configurable: true });

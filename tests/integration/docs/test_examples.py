@@ -112,6 +112,18 @@ async def test_the_guides_for_handles(one_node: Cluster, capsys: pytest.CaptureF
             assert capsys.readouterr().out == shown(example)
 
 
+async def test_limits(one_node: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    page = "docs/how-to/limits.md"
+    example = "".join(blocks(page, "python"))
+    async with bus_kv.connect(one_node.url, root=one_node.root) as db:
+        await eval(compile(example, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), {"db": db})
+    assert capsys.readouterr().out == shown(example)
+    for command in "".join(blocks(page, "sh")).splitlines():
+        ran = await one_node.command(*shlex.split(command)[1:])
+        assert ran.code == 0, ran.err
+    assert re.search(r"audit .* 31,?536,?000", ran.text)
+
+
 @pytest.mark.skipif(not shutil.which("pkill"), reason="the tutorial needs pkill: apt-get install procps")
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_tutorial(tmp_path: Path) -> None:

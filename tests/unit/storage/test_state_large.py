@@ -4,6 +4,7 @@ import errno
 import random
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from nodes.storage.state import conversion, history, store, values
 from nodes.storage.state.file import StateFile
+from tests.support import state as support
 from tests.support.maps import WHOLE
 from tests.support.slow import slow
 from tests.support.state import INCARNATION, RandomWriter, State, Writer, puts, tokens, transfer
@@ -27,8 +29,9 @@ MB = 1_000_000
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each chore after each flush, and again and again in between."""
-    for name in ("IDLE_S", "RETENTION_INTERVAL_S", "LISTING_INTERVAL_S", "CHORE_RETRY_S", "CHECKPOINT_RETRY_S"):
+    for name in ("IDLE_S", "LISTING_INTERVAL_S", "CHORE_RETRY_S", "CHECKPOINT_RETRY_S"):
         monkeypatch.setattr(store, name, 0.0)
+    monkeypatch.setattr(support, "DEFAULT_KNOBS", replace(support.DEFAULT_KNOBS, retention_interval_s=1e-9))
 
 
 @pytest.fixture

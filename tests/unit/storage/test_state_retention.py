@@ -1,10 +1,15 @@
 """Retention of operations, requests and clients."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.support.state import State, Writer, open_state, puts
+from bus_kv.core.disk import Origin
+from bus_kv.protocol.ranges import Ranges, prefix_of, token_range
+from nodes.storage.state import retention
+from nodes.storage.state.file import StateFile
+from tests.support.state import DEFAULT_KNOBS, INCARNATION, State, Writer, open_state, puts
 
 
 def keys(*numbers: int) -> list[bytes]:
@@ -30,6 +35,30 @@ def test_old_operations_are_deleted_by_log_time(tmp_path: Path, writer: Writer) 
     assert [row[4] for row in state.contents("g2").oplog] == keys(1)
     assert len(state.records(keys(1, 2, 3))) == 3
     state.store.close()
+
+
+def test_each_keyspace_keeps_its_own_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first two keyspaces adjoin, and were gained together. The cluster's own time applies to the second."""
+    monkeypatch.setattr(retention, "THINNED_ROWS_MAX", 1)
+    short, usual, long = prefixes = [prefix_of(1, "hash"), prefix_of(2, "range"), prefix_of(3, "range")]
+    ranges = Ranges.of(map(token_range, prefixes))
+    origins = tuple(Origin(start, end, 1, (0, 0), (1, 1)) for start, end in ranges.pairs)
+    state, writer = State(tmp_path), Writer("g1", ranges)
+    for time_s in (1, 2, 4, 6, 9):
+        flush = writer.flush(puts([prefix + b"key of 8+" for prefix in prefixes]), time_ms=1000 * time_s)
+        state.do(replace(flush, mark=replace(flush.mark, origins=origins)))
+    state.store.close()
+
+    file, history_ms = StateFile(tmp_path, INCARNATION, 256, None), {short: 1000, long: 7500}
+    rules = retention.Retention(replace(DEFAULT_KNOBS, oplog_keep_s=4))
+    rules.apply(file, history_ms)
+    while rules.thin(file, history_ms):
+        pass
+    kept = file.fetch("SELECT key[:4], list(time_ms // 1000 ORDER BY seq) FROM state.oplog GROUP BY 1")
+    assert dict(kept) == {short: [9], usual: [6, 9], long: [2, 4, 6, 9]}
+    assert dict(file.fetch("SELECT low, time_ms FROM state.forgotten")) == {short: 6000, usual: 4000, long: 1000}
+    assert file.fetch("SELECT round(sum(written * share)) FROM state.lots") == [(7,)], "for the size limit"
+    file.close()
 
 
 def test_old_operations_are_deleted_by_size(tmp_path: Path, writer: Writer) -> None:
