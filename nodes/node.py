@@ -20,7 +20,7 @@ from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol import shard_map
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor, unshaped
+from bus_kv.protocol.codec import codec_of, context_in, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages.base import T, bind, to_wire
 from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
@@ -30,7 +30,7 @@ from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_clusters, changed_records
 from bus_kv.protocol.status import Health
-from bus_kv.protocol.verbs import VERBS, parse_request
+from bus_kv.protocol.verbs import VERBS, decode_request, parse_request
 from bus_kv.protocol.watch import ChangesRequest
 from nodes.context import Component, Context, NodeConfig
 from nodes.dispatch import Dispatcher
@@ -373,7 +373,7 @@ class NodeMachine(Context):
             reply_to.span = self.tracer.begin(f"gateway {verb}", [trace], {"db.operation.name": verb})
             trace = reply_to.span.context
         try:
-            reply_to.codec, fields = decode_body(message.body)
+            reply_to.codec, fields = decode_request(verb, message.body)
             scope = SubjectScope.parse(message.scope) if message.scope else None
             if scope is not None:
                 scope.set_keyspace(fields)

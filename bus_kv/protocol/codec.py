@@ -6,6 +6,9 @@ nesting. If a name appears twice in JSON, the last one counts.
 
 Inside the program a byte field is always `bytes`. In JSON it is UTF-8 text, or base64 under `<name>_b64`. In CBOR it
 is a byte string or text. The names in the `parameters` of an SQL query are the user's, so `key` is no byte field there.
+
+A `value` that is itself JSON may stand unquoted under `value_json`. It is checked but never converted, so its digits,
+its order and its repeated names stay as they are.
 """
 
 from __future__ import annotations
@@ -15,11 +18,12 @@ import io
 import re
 from collections.abc import Mapping, Sequence
 from enum import Enum
+from itertools import accumulate
 from typing import Annotated, Any, NoReturn, TypeAlias, TypeVar
 
 import cbor2
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, Raw
 
 from bus_kv.errors import MalformedRequest
 
@@ -32,6 +36,13 @@ CBOR_STARTS = frozenset([bytes([first]) for first in range(0xA0, 0xC0)])
 
 _DEPTH_MAX = 8
 """Maximum nesting depth of a body. The deepest valid request has four levels."""
+VALUE_DEPTH_MAX = 50
+"""A value that is nested deeper is returned as text. Some parsers stop at 64 levels, and would refuse a whole page."""
+_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NO_MARKS = bytes([byte for byte in range(256) if byte not in b'[{]}"'])
+_check_json = msgspec.json.Decoder(Raw).decode
+_split_object = msgspec.json.Decoder(dict[str, Raw]).decode
+_split_array = msgspec.json.Decoder(list[Raw]).decode
 _TAGS = (*range(6), *range(21, 26), *range(28, 38), 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 """Tags that cbor2 would turn into values; every other tag reaches `tag_hook`."""
 _encode_json = msgspec.json.Encoder(enc_hook=str).encode
@@ -40,6 +51,8 @@ _encode_json = msgspec.json.Encoder(enc_hook=str).encode
 
 class Codec(Enum):
     JSON = "json"
+    JSON_VALUES = "json_values"
+    """JSON, for the reply to a request with `"json":true`: a value that is JSON stands under `value_json`."""
     CBOR = "cbor"
 
 
@@ -59,10 +72,23 @@ def decode_body(body: bytes) -> tuple[Codec, dict[str, Any]]:
     if body and body.lstrip(b" \t\r\n")[:1] != b"{":
         raise MalformedRequest("the body is neither a JSON object nor a CBOR map")
     try:
-        value = msgspec.json.decode(body or b"{}")
+        value = _with_raw_values(body) if b'"value_json"' in body else msgspec.json.decode(body or b"{}")
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise MalformedRequest(f"the body is not valid JSON: {error}") from None
     return Codec.JSON, _from_json(value, _DEPTH_MAX)
+
+
+def _with_raw_values(body: bytes, is_operation: bool = False) -> object:
+    """Decode a JSON object, but keep the text of its `value_json`, and of those of its `ops`."""
+    if is_operation and body[:1] != b"{":
+        return msgspec.json.decode(body)
+    fields: dict[str, object] = {}
+    for name, raw in _split_object(body.decode()).items():  # msgspec does not check the UTF-8 of what it skips
+        if name == "ops" and not is_operation and bytes(raw)[:1] == b"[":
+            fields[name] = [_with_raw_values(bytes(op), is_operation=True) for op in _split_array(raw)]
+        else:
+            fields[name] = raw if name == "value_json" else msgspec.json.decode(raw)
+    return fields
 
 
 def decode_cbor(body: bytes) -> dict[str, Any]:
@@ -99,7 +125,39 @@ def encode_cbor(value: Any) -> bytes:
 
 def encode_body(codec: Codec, value: Mapping[str, object]) -> bytes:
     """Encode a reply in the codec of its request."""
-    return cbor2.dumps(value) if codec is Codec.CBOR else encode_json(value)
+    if codec is Codec.CBOR:
+        return cbor2.dumps(value)
+    return encode_json(value) if codec is Codec.JSON else _encode_json(to_json(_with_json_values(value)))
+
+
+def _with_json_values(item: Any) -> Any:
+    """Return a reply with `value_json` in place of each `value` that is JSON."""
+    if isinstance(item, list):
+        return [*map(_with_json_values, item)]
+    if not isinstance(item, dict):
+        return item
+    fields = {}
+    for name, field in item.items():
+        if name == "value" and isinstance(field, bytes) and (raw := _as_json(field)) is not None:
+            fields["value_json"] = raw
+        else:
+            fields[name] = _with_json_values(field) if isinstance(field, list) else field
+    return fields
+
+
+def _as_json(value: bytes) -> Raw | None:
+    """Return a stored value without the white space around it, or None if a reply cannot include it as JSON."""
+    try:
+        value.decode()
+        raw = _check_json(value)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
+    if value.count(b"[") + value.count(b"{") > VALUE_DEPTH_MAX:
+        marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_STEPS, _NO_MARKS)
+        brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside of strings
+        if max(accumulate(memoryview(brackets).cast("b")), default=0) > VALUE_DEPTH_MAX:
+            return None
+    return raw
 
 
 def encode_json(value: Mapping[str, object]) -> bytes:
@@ -158,10 +216,13 @@ def _from_json(value: Any, depth: int) -> Any:
                 raise MalformedRequest(f"{name} is not base64 text") from None
         elif name in BYTE_FIELDS and isinstance(item, str):
             item = item.encode()
+        elif isinstance(item, Raw):
+            name, item = "value", bytes(item)
         elif isinstance(item, list | dict) and (name != "parameters" or depth < _DEPTH_MAX):
             item = _from_json(item, depth - 1)
         if name in result:
-            raise MalformedRequest(f"{name} and {name}_b64 are both given")
+            forms = [form for form in (name, f"{name}_b64", f"{name}_json") if form in value]
+            raise MalformedRequest(f"{forms[0]} and {forms[1]} are both given")
         result[name] = item
     return result
 

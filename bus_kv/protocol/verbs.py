@@ -16,6 +16,7 @@ from bus_kv.errors import KeyspaceUnknown, KeyTooLarge, MalformedRequest, ShardU
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, Sizes
+from bus_kv.protocol.codec import Codec, decode_body
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.sql import parse_parameters
 from bus_kv.protocol.watch import ChangesRequest
@@ -351,6 +352,17 @@ OTHER_VERB = Verb(Fields, "routed")
 # ---- parsing ----
 
 
+def decode_request(verb: str, body: bytes) -> tuple[Codec, dict[str, object]]:
+    """Return the codec for the reply to `bkv.<verb>`, and the fields other than `json`. Raises MalformedRequest."""
+    codec, fields = decode_body(body)
+    if "json" in fields and verb != "sql":  # its columns have types of their own
+        wants_json = fields.pop("json")
+        if type(wants_json) is not bool or (wants_json and codec is Codec.CBOR):
+            raise MalformedRequest(f"json of {verb} must be true or false, and needs a body in JSON")
+        codec = Codec.JSON_VALUES if wants_json else codec
+    return codec, fields
+
+
 def parse_request(verb: str, body: dict[str, object], sizes: Sizes) -> r.Request:
     """Parse the body of `bkv.<verb>`. Raises a RequestError."""
     if verb not in VERBS:
@@ -406,7 +418,8 @@ def parse_operations(operations: object) -> Batch:
 
 
 _EXPECTED = {
-    **dict.fromkeys(["key", "value", "start", "end", "prefix"], "text or bytes"),
+    **dict.fromkeys(["key", "start", "end", "prefix"], "text or bytes"),
+    "value": "text or bytes; in JSON, value_json takes any other value",
     **dict.fromkeys(["keyspace", "shard", "query"], "non-empty text"),
     **dict.fromkeys(["version", "if_version", "before"], "[epoch, seq], two whole numbers"),
     **dict.fromkeys(["if_absent", "atomic", "reverse", "keys_only"], "true or false"),

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import repeat
 from operator import attrgetter
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeAlias
 
-from msgspec import UNSET, Meta, MsgspecError, Struct, UnsetType, convert, defstruct, json
+from msgspec import UNSET, Meta, MsgspecError, Raw, Struct, UnsetType, convert, defstruct, json
 
 from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
-from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.verbs import OPERATIONS, VERBS
+from bus_kv.protocol.codec import Codec
+from bus_kv.protocol.verbs import OPERATIONS, VERBS, decode_request
 from bus_kv.routing.pending import Columns
 
 NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
@@ -32,6 +32,15 @@ def _body_type(verb: str, data: type[str | bytes]) -> type[Any]:
     return defstruct(verb, fields, bases=(own,), kw_only=True, gc=False)
 
 
+def _with_json_values(verb: str) -> type[Any]:
+    fields: list[Any] = [("json", bool, False)]
+    fields += [("value", str | UnsetType, UNSET), ("value_json", Raw, Raw())] if verb == "put" else []
+    return defstruct(verb, fields, bases=(_body_type(verb, str),), kw_only=True, gc=False)
+
+
+_Decoded: TypeAlias = tuple[list[Any], list[bytes], list[bytes], list[Codec]]
+"""The structs, keys, values and codecs of a column."""
+_DECODE_JSON_VALUES = {verb: json.Decoder(_with_json_values(verb)).decode for verb in OPERATIONS}
 _DECODE_TEXT = {verb: json.Decoder(_body_type(verb, str)).decode for verb in OPERATIONS}
 _BINARY = {verb: _body_type(verb, bytes) for verb in OPERATIONS}
 _UNDECODABLE = (MsgspecError, UnicodeError, RecursionError)
@@ -42,23 +51,21 @@ _key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
 
 def decode_calls(
     verb: str, bodies: list[bytes], keyspace: str, value_bytes_max: int
-) -> tuple[Columns, list[str], bool]:
-    """Return the operations, the consistency level of each ("" if omitted), and whether all bodies are JSON text.
+) -> tuple[Columns, list[str], list[Codec]]:
+    """Return the operations, the consistency level of each ("" if omitted), and the codec of each reply.
 
-    `keyspace` applies to the bodies that name none. A request without an id has the client "". The columns have no
-    handles and deadlines. Raises MalformedRequest, without a useful message, if any body is not a valid operation.
+    There are no codecs if all bodies are JSON text. `keyspace` applies to the bodies that name none. A request without
+    an id has the client "". The columns have no handles and deadlines. Raises MalformedRequest, without a useful
+    message, if any body is not a valid operation.
     """
-    kind, count, is_text = b.KINDS[verb], len(bodies), True
+    kind, count = b.KINDS[verb], len(bodies)
+    codecs: list[Codec] = []
     try:
         calls = [*map(_DECODE_TEXT[verb], bodies)]
         keys = [*map(str.encode, map(_key, calls))]
         values: Any = [*map(str.encode, map(_value, calls))] if kind == b.PUT else []
-    except _UNDECODABLE:  # CBOR or base64
-        try:
-            calls = [convert(decode_body(body)[1], _BINARY[verb], builtin_types=(bytes,)) for body in bodies]
-        except MsgspecError:
-            raise MalformedRequest("a body is invalid") from None
-        keys, values, is_text = [*map(_key, calls)], [*map(_value, calls)] if kind == b.PUT else [], False
+    except _UNDECODABLE:
+        calls, keys, values, codecs = _decode_json_values(verb, bodies) or _decode_binary(verb, bodies)
     if verb == "incr":
         values = [str(call.by).encode() for call in calls]
     if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
@@ -70,7 +77,7 @@ def decode_calls(
         columns.clients, columns.numbers = _identities([*map(_id, calls)])
     if kind == b.GET:
         columns.clients, columns.numbers = [], []
-        return columns, [*map(_level, calls)], is_text
+        return columns, [*map(_level, calls)], codecs
 
     columns.kinds, columns.values = bytearray([kind]) * count, values or [None] * count
     if (conditions := [*map(_condition, calls)]).count(UNSET) < count:
@@ -82,7 +89,32 @@ def decode_calls(
         columns.conditions |= absent
     if kind != b.DELETE and any(map(_ttl_ms, calls)):
         columns.ttls_ms = {i: ttl_ms for i, ttl_ms in enumerate(map(_ttl_ms, calls)) if ttl_ms}
-    return columns, [*map(_level, calls)], is_text
+    return columns, [*map(_level, calls)], codecs
+
+
+def _decode_json_values(verb: str, bodies: list[bytes]) -> _Decoded | None:
+    """Decode bodies that may have `json` or `value_json`. Return None unless all are such JSON text."""
+    try:
+        calls = [*map(_DECODE_JSON_VALUES[verb], map(bytes.decode, bodies))]
+    except _UNDECODABLE:
+        return None
+    puts = calls if verb == "put" else []
+    if any((put.value is UNSET) != bool(put.value_json) for put in puts):
+        return None
+    values = [bytes(put.value_json) or put.value.encode() for put in puts]
+    codecs = [Codec.JSON_VALUES if call.json else Codec.JSON for call in calls]
+    return calls, [*map(str.encode, map(_key, calls))], values, codecs
+
+
+def _decode_binary(verb: str, bodies: list[bytes]) -> _Decoded:
+    """Decode bodies in any form, such as CBOR or base64. Raises MalformedRequest."""
+    decoded = [decode_request(verb, body) for body in bodies]
+    try:
+        calls = [convert(fields, _BINARY[verb], builtin_types=(bytes,)) for _, fields in decoded]
+    except MsgspecError:
+        raise MalformedRequest("a body is invalid") from None
+    values = [*map(_value, calls)] if verb == "put" else []
+    return calls, [*map(_key, calls)], values, [codec for codec, _ in decoded]
 
 
 def _identities(ids: list[str]) -> tuple[list[str], list[int]]:

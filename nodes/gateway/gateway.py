@@ -20,7 +20,7 @@ from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, QuotaExcee
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, require_kinds, split_batch
-from bus_kv.protocol.codec import Codec, codec_of, context_in
+from bus_kv.protocol.codec import Codec, context_in
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
@@ -97,7 +97,7 @@ class Gateway(Router):
         try:
             scope = SubjectScope.parse(calls.scope) if calls.scope else None
             keyspace = scope.keyspace if scope else "default"
-            columns, levels, is_text = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
+            columns, levels, codecs = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
             keyspaces = {*columns.keyspaces}
             if scope is not None:
                 scope.check(keyspaces, has_writes=calls.verb != "get")
@@ -108,7 +108,7 @@ class Gateway(Router):
         except BusKVError:
             self._divide(calls, now_ns)
             return
-        columns.handles = calls.replies if is_text and not calls.headers else self._handles(calls, columns, now_ns)
+        columns.handles = self._handles(calls, columns, codecs, now_ns) if codecs or calls.headers else calls.replies
         columns.deadlines_ns = [now_ns + self.timeout_ns] * count
         self.outstanding += count
         self._bytes += sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))
@@ -134,12 +134,12 @@ class Gateway(Router):
         reply = calls.replies[0].decode(errors="replace")
         self.start_alone(Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope))
 
-    def _handles(self, calls: Calls, columns: Columns, now_ns: int) -> list[Any]:
-        """Return the reply subjects, with a ReplyTo in place of each that needs CBOR or ends a span."""
+    def _handles(self, calls: Calls, columns: Columns, codecs: list[Codec], now_ns: int) -> list[Any]:
+        """Return the reply subjects, with a ReplyTo in place of each that needs another codec or ends a span."""
         handles: list[Any] = [*calls.replies]
-        for i, body in enumerate(calls.bodies):
-            codec, trace = codec_of(body), context_in(calls.headers[i]) if i in calls.headers else ""
-            if trace or codec is Codec.CBOR:
+        for i, codec in enumerate(codecs or [Codec.JSON] * len(handles)):
+            trace = context_in(calls.headers[i]) if i in calls.headers else ""
+            if trace or codec is not Codec.JSON:
                 handles[i] = ReplyTo(handles[i].decode(errors="replace"), codec, calls.verb, now_ns)
             if trace:
                 span = self._node.tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})

@@ -394,7 +394,7 @@ class Requests:
             return body
         if to.endpoint != "shard":
             return self.slices.offer(to.codec, result, "the reply")
-        hint = "ask in CBOR" if to.codec is Codec.JSON else "request less data"
+        hint = "ask in CBOR" if to.codec is not Codec.CBOR else "request less data"
         return ValueTooLarge(f"the reply is too big for one message; {hint}")
 
     def take_replies(self) -> list[Publish]:

@@ -31,12 +31,12 @@ class Slices:
     ) -> bytes | ValueTooLarge:
         """Encode a reply that was too large, if it fits with its values in base64. Otherwise offer its first slice."""
         body = encode_body(codec, reply)
-        if codec is Codec.JSON:
+        if codec is not Codec.CBOR:
             body = min(body, encode_body(codec, _in_base64(reply)), key=len)
         if len(body) <= self._node.sizes.message:
             return body
         first = SliceRequest(self._node.config.id, self._transport.keep(body), 0, len(body))
-        advice = "request this error's slice" + (", or ask in CBOR" if codec is Codec.JSON else "")
+        advice = "request this error's slice" + (", or ask in CBOR" if codec is not Codec.CBOR else "")
         text = f"{what} is too big for one message: {advice}"
         return ValueTooLarge(text, **ErrorDetail(slice=first.name) | detail)
 
@@ -51,9 +51,9 @@ class Slices:
             if not (piece := reply.piece):
                 respond(_lost("it has expired, or its node has restarted"))
                 return
-            data = piece[: node.sizes.entry // 4 * 3] if codec is Codec.JSON else piece
+            data = piece[: node.sizes.entry // 4 * 3] if codec is not Codec.CBOR else piece
             rest = replace(request, start=request.start + len(data))
-            fields = {"data_b64": b64encode(data).decode()} if codec is Codec.JSON else {"data": data}
+            fields = {"data_b64": b64encode(data).decode()} if codec is not Codec.CBOR else {"data": data}
             respond({**fields, "slice": rest.name if rest.start < rest.size else None})
 
         wanted = FetchPiece(request.number, request.start)

@@ -394,6 +394,7 @@ class SqlGateway:
         if len(self._node.calls.timers) >= self._node.knobs.calls_max:
             respond(Overloaded("this node has too many queries in progress; send it again"))
         else:
+            assert codec is not Codec.JSON_VALUES, "sql has no field json"
             self._call(id, SqlFetchPage(request.cursor, request.keyspace, codec.value), self.results.on_page, on_page)
 
     def _call(self, id: str, request: Q, handler: Callable[[Q, Reply[R]], None], on_done: Reply[R]) -> None:

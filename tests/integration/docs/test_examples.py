@@ -64,7 +64,9 @@ async def check_requests(cluster: Cluster, page: str) -> None:
         assert without_varying(reply.fields) == without_varying(json.loads(expected))
 
 
-@pytest.mark.parametrize("page", ["docs/reference/requests.md", "docs/how-to/any-nats-client.md"])
+@pytest.mark.parametrize(
+    "page", ["docs/reference/requests.md", "docs/how-to/any-nats-client.md", "docs/how-to/json-values.md"]
+)
 async def test_requests(page: str, nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path) as cluster:
         await check_requests(cluster, page)

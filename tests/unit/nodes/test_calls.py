@@ -18,7 +18,7 @@ from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.replies import result_of
 from bus_kv.protocol.requests import DataRequest
-from bus_kv.protocol.verbs import parse_request
+from bus_kv.protocol.verbs import decode_request, parse_request
 from bus_kv.routing.router import GATHER_NS_MAX
 from bus_kv.subjects import is_id
 from nodes.gateway.calls import decode_calls, encode_results
@@ -31,6 +31,8 @@ VALUES: dict[str, list[Any]] = {
     "key_b64": ["/w==", "", "!"],
     "value": ["v", "", "v" * (SIZES.value + 1), 1, None],
     "value_b64": ["/w=="],
+    "value_json": [{"a": [1]}, "v", None, "v" * SIZES.value],
+    "json": [True, False, 1, None],
     "keyspace": ["orders", "", "a.b", 1],
     "consistency": ["one", "all", "", "two", None],
     "request_id": [
@@ -72,7 +74,7 @@ def columns(draw: st.DrawFn) -> tuple[str, list[bytes]]:
 def alone(verb: str, body: bytes) -> tuple[Any, ...] | None:
     """Return what the general parser makes of a body, or None if it refuses it."""
     try:
-        request = parse_request(verb, decode_body(body)[1], SIZES)
+        request = parse_request(verb, decode_request(verb, body)[1], SIZES)
     except BusKVError:
         return None
     assert isinstance(request, DataRequest)
@@ -107,7 +109,7 @@ def test_each_field_means_what_it_means_to_the_general_parser(verb: str) -> None
     base = BASES.get(verb, {"key": "k"})
     for name, values in VALUES.items():
         for value in values:
-            fields = {n: v for n, v in base.items() if f"{n}_b64" != name} | {name: value}
+            fields = {n: v for n, v in base.items() if name not in (f"{n}_b64", f"{n}_json")} | {name: value}
             for body in (json.dumps(fields).encode(), encode_cbor(fields)):
                 expected = alone(verb, body)
                 assert together(verb, [body]) == (expected and [expected]), body[:200]

@@ -19,7 +19,7 @@ BODIES = st.dictionaries(NAMES, PLAIN, max_size=4)
 BYTES_BODIES = st.dictionaries(st.sampled_from(sorted(BYTE_FIELDS)), st.binary(max_size=20))
 
 
-@for_all(BODIES, BYTES_BODIES, st.sampled_from(Codec))
+@for_all(BODIES, BYTES_BODIES, st.sampled_from([Codec.JSON, Codec.CBOR]))
 def test_a_body_round_trips(plain: dict[str, Any], raw: dict[str, bytes], codec: Codec) -> None:
     body = {**plain, **raw, "ops": [raw, raw]}
     assert decode_body(encode_body(codec, body)) == (codec, body)
