@@ -19,9 +19,12 @@ from bus_kv.errors import (
     BusKVError,
     Conflict,
     CursorTooOld,
+    LockLost,
+    LockTimeout,
     OutcomeUnknown,
     PreconditionFailed,
     QuotaExceeded,
+    SessionLost,
     ValueMismatch,
 )
 
@@ -34,8 +37,10 @@ if TYPE_CHECKING:
         BlockingWatch,
         DistributedKVDB,
     )
+    from bus_kv.client.blocking_locks import BlockingElection, BlockingLock, BlockingSession
     from bus_kv.client.client import Client, KeyspaceHandle, connect
     from bus_kv.client.handles import HandleTransaction
+    from bus_kv.client.locks import Election, KeySession, Leader, Lock
     from bus_kv.client.mirror import Mirror
     from bus_kv.client.results import Count, Entry, PastVersion, ReadState, Receipt, Rows
     from bus_kv.client.transactions import Transaction
@@ -50,9 +55,12 @@ __version__ = "0.3.0.dev0"
 
 __all__ = [
     "BlockingCluster",
+    "BlockingElection",
     "BlockingHandle",
     "BlockingHandleTransaction",
+    "BlockingLock",
     "BlockingMirror",
+    "BlockingSession",
     "BlockingTransaction",
     "BlockingWatch",
     "BusKVError",
@@ -64,11 +72,17 @@ __all__ = [
     "Count",
     "CursorTooOld",
     "DistributedKVDB",
+    "Election",
     "Entry",
     "HandleTransaction",
     "Health",
+    "KeySession",
     "KeyspaceHandle",
+    "Leader",
     "LocalCluster",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
     "Mirror",
     "OutcomeUnknown",
     "PastVersion",
@@ -78,6 +92,7 @@ __all__ = [
     "ReadState",
     "Receipt",
     "Rows",
+    "SessionLost",
     "Transaction",
     "ValueMismatch",
     "Version",
@@ -90,9 +105,12 @@ __all__ = [
 if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
     _WHERE = {
         "BlockingCluster": "bus_kv.local.cluster",
+        "BlockingElection": "bus_kv.client.blocking_locks",
         "BlockingHandle": "bus_kv.blocking",
         "BlockingHandleTransaction": "bus_kv.blocking",
+        "BlockingLock": "bus_kv.client.blocking_locks",
         "BlockingMirror": "bus_kv.blocking",
+        "BlockingSession": "bus_kv.client.blocking_locks",
         "BlockingTransaction": "bus_kv.blocking",
         "BlockingWatch": "bus_kv.blocking",
         "Change": "bus_kv.client.watch",
@@ -101,11 +119,15 @@ if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
         "ConnectOptions": "bus_kv.runtime.connection",
         "Count": "bus_kv.client.results",
         "DistributedKVDB": "bus_kv.blocking",
+        "Election": "bus_kv.client.locks",
         "Entry": "bus_kv.client.results",
         "HandleTransaction": "bus_kv.client.handles",
         "Health": "bus_kv.protocol.status",
+        "KeySession": "bus_kv.client.locks",
         "KeyspaceHandle": "bus_kv.client.client",
+        "Leader": "bus_kv.client.locks",
         "LocalCluster": "bus_kv.local.cluster",
+        "Lock": "bus_kv.client.locks",
         "Mirror": "bus_kv.client.mirror",
         "PastVersion": "bus_kv.client.results",
         "PublicMap": "bus_kv.protocol.public_map",

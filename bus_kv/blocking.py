@@ -13,6 +13,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from bus_kv.client import admin as administration
 from bus_kv.client.arguments import Text, as_key
+from bus_kv.client.blocking_locks import BlockingElection, BlockingLock, BlockingSession
 from bus_kv.client.client import Client, KeyspaceHandle, connect
 from bus_kv.client.handles import HandleTransaction, V, W
 from bus_kv.client.mirror import Mirror
@@ -214,6 +215,23 @@ class DistributedKVDB:
         returned: T = background.run(self._invoke(Client.run, work_in_this_thread, **options), calls)
         return returned
 
+    # ---- locks, elections and sessions ----
+
+    def lock(
+        self, name: str, *, ttl_ms: int = 10_000, timeout_s: float | None = None, keyspace: str = "default"
+    ) -> BlockingLock:
+        """Wait for a lock, and hold it while a block runs: `with db.lock("job") as lock`. See `Client.lock`."""
+        lock = self._call(Client.lock, name, ttl_ms=ttl_ms, timeout_s=timeout_s, keyspace=keyspace)
+        return BlockingLock(lock, self._live)
+
+    def election(self, name: str, *, ttl_ms: int = 10_000, keyspace: str = "default") -> BlockingElection:
+        """Return an election, to campaign in or to observe. See `Client.election`."""
+        return BlockingElection(self._call(Client.election, name, ttl_ms=ttl_ms, keyspace=keyspace), self._live)
+
+    def session(self, ttl_ms: int = 10_000, *, keyspace: str = "default") -> BlockingSession:
+        """Keep keys alive while a block runs: `with db.session(10_000) as session`. See `Client.session`."""
+        return BlockingSession(self._call(Client.session, ttl_ms, keyspace=keyspace), self._live)
+
     # ---- shards ----
 
     def create_shard(self, shard_id: str, start_key: Text = b"", end_key: Text | None = None) -> None:
@@ -332,6 +350,10 @@ class BlockingTransaction(Blocking[Transaction]):
     delete = delete_key = blocking(Transaction.delete)
     rollback = blocking(Transaction.rollback)
 
+    def require(self, lock: BlockingLock) -> None:
+        """Commit only while this lock is held. See `Transaction.require`."""
+        self._target.require(lock._target if isinstance(lock, BlockingLock) else lock)
+
     def commit(self) -> bool:
         """Commit and return True. Raises Conflict, and applies nothing, if a key has changed since it was read."""
         self._call(Transaction.commit)
@@ -429,6 +451,15 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
         mirror = self._call(KeyspaceHandle.mirror, prefix, sync_interval_s=sync_interval_s)
         return BlockingMirror(mirror, self._background)
 
+    def lock(self, name: str, *, ttl_ms: int = 10_000, timeout_s: float | None = None) -> BlockingLock:
+        return BlockingLock(self._call(KeyspaceHandle.lock, name, ttl_ms=ttl_ms, timeout_s=timeout_s), self._background)
+
+    def election(self, name: str, *, ttl_ms: int = 10_000) -> BlockingElection:
+        return BlockingElection(self._call(KeyspaceHandle.election, name, ttl_ms=ttl_ms), self._background)
+
+    def session(self, ttl_ms: int = 10_000) -> BlockingSession[W]:
+        return BlockingSession(self._call(KeyspaceHandle.session, ttl_ms), self._background)
+
     def transaction(self) -> BlockingHandleTransaction[V, W]:
         return BlockingHandleTransaction(self._call(KeyspaceHandle.transaction), self._background)
 
@@ -451,6 +482,9 @@ class BlockingHandleTransaction(Blocking[HandleTransaction[V, W]]):
     delete = blocking(HandleTransaction.delete)
     commit = blocking(HandleTransaction.commit)
     rollback = blocking(HandleTransaction.rollback)
+
+    def require(self, lock: BlockingLock) -> None:
+        BlockingTransaction(self._target.whole, self._background).require(lock)
 
     def __enter__(self) -> Self:
         return self

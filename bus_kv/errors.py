@@ -5,7 +5,7 @@
     │   ├── MalformedRequest · UnknownVerb · KeyTooLarge · ValueTooLarge · NoShard · CursorTooOld
     │   └── ShardUnknown · NodeUnknown · KeyspaceUnknown · Forbidden · SqlRefused · SqlFailed
     ├── DataError             definite: the current data prevents the operation
-    │   └── PreconditionFailed · Conflict · QuotaExceeded
+    │   └── PreconditionFailed · Conflict · QuotaExceeded · LockTimeout · LockLost · SessionLost
     ├── RoutingError          definite, retriable, and the shard map is stale
     │   └── NotPrimary · WrongShard · StaleEpoch
     ├── BusyError             definite, retriable with back-off
@@ -171,6 +171,24 @@ class QuotaExceeded(DataError):
     """The write would grow a keyspace that is above its quota. Once there is room, send it as a new request."""
 
     code, status = "QUOTA_EXCEEDED", 507
+
+
+class LockTimeout(DataError, TimeoutError):
+    """The lock was not free within `timeout_s`. This error and the next two never appear on the wire."""
+
+    code = "LOCK_TIMEOUT"
+
+
+class LockLost(DataError):
+    """The lock may have another holder. What was committed before stays; the call that raises this applies nothing."""
+
+    code = "LOCK_LOST"
+
+
+class SessionLost(DataError):
+    """A key of the session may have expired, or someone else has changed it."""
+
+    code = "SESSION_LOST"
 
 
 class RoutingError(BusKVError):

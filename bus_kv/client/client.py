@@ -33,8 +33,19 @@ from bus_kv.client.arguments import (
     check_whole,
 )
 from bus_kv.client.calls import PendingCall
-from bus_kv.client.handles import HandleBase, V, W, scoped, typed_entries, typed_entry, typed_scan, typed_watch
+from bus_kv.client.handles import (
+    HandleBase,
+    V,
+    W,
+    scoped,
+    typed_entries,
+    typed_entry,
+    typed_scan,
+    typed_session,
+    typed_watch,
+)
 from bus_kv.client.keyspace_session import KeyspaceSession
+from bus_kv.client.locks import Election, KeySession, Lock, Tenures
 from bus_kv.client.queries import SqlParameters
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
@@ -56,6 +67,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Condition, Sizes
 from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
 from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.protocol.format import require_format
 from bus_kv.protocol.replies import OperationResult
 from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.shard_map import ShardMap, from_public
@@ -149,6 +161,7 @@ class Client(Administration):
         self._task: asyncio.Task[Any] | None = None
         self.sizes: Sizes
         self.key_locks = KeyLocks()
+        self.tenures = Tenures()
         self._value_bytes_max = 0
         self._tracer: CallTracer | None = None
         self._turn_ns = 0
@@ -691,6 +704,48 @@ class Client(Administration):
         """Make later writes wait for a transaction in pieces whose outcome is unknown (C11). For internal use."""
         self._session.leave_transaction(keyspace, operations, request_id)
 
+    # ---- locks, elections and sessions ----
+
+    def lock(
+        self, name: str, *, ttl_ms: int = 10_000, timeout_s: float | None = None, keyspace: str = "default"
+    ) -> Lock:
+        """Wait for a lock, in order of arrival, and hold it while a block runs: `async with db.lock("job") as lock`.
+
+        The lock keeps itself alive. If its holder dies, it is free after `ttl_ms` (at least 100). It survives an
+        outage of half that time. It is not reentrant. Its keys begin with `_lock/`, and are written at QUORUM.
+
+        Raises LockTimeout instead of waiting longer than `timeout_s` seconds; 0 only tries. A request that is under
+        way is awaited, and an outage at that time raises its own error. With None, it waits out any outage.
+        """
+        return Lock(self, name, ttl_ms, timeout_s, keyspace)
+
+    def election(self, name: str, *, ttl_ms: int = 10_000, keyspace: str = "default") -> Election:
+        """Return an election, to campaign in or to observe. A leader that dies is replaced after `ttl_ms`."""
+        return Election(self, name, ttl_ms, keyspace)
+
+    def session(self, ttl_ms: int = 10_000, *, keyspace: str = "default") -> KeySession:
+        """Keep keys alive while a block runs: `async with db.session(10_000) as session`.
+
+        If the program dies, its keys expire within `ttl_ms` (at least 100): those of one group at the same moment,
+        and all within a third of the TTL. They are written at QUORUM.
+        """
+        return KeySession(self, ttl_ms, keyspace, lambda _, value: as_bytes(value, "a value"))
+
+    async def _write_together(self, batch: b.Batch, keyspace: str) -> list[Receipt | BusKVError]:
+        chunk = _Slice(batch.keys, self._new_future())
+        self._session.submit_together(batch, keyspace, chunk.handles, self._request_turn())
+        try:
+            return await chunk.future
+        except asyncio.CancelledError:
+            for handle, key, outcome in zip(chunk.handles, chunk.keys, chunk.outcomes, strict=True):
+                if outcome is None:
+                    self._session.cancel_write(handle, keyspace, key)
+            raise
+
+    async def _require_format(self, needed: int, what: str) -> None:
+        if (await self._known_map()).format < needed:  # the known map may be older than an upgrade
+            require_format(from_public(await self.map()).format, needed, what)
+
     # ---- raw requests ----
 
     def new_request_id(self) -> str:
@@ -830,8 +885,9 @@ class Client(Administration):
 
         Calls in progress and later calls raise ClientClosed, or a non-retriable OutcomeUnknown for a write that may
         have been applied. If the cluster replies within 2 s, none of these writes takes effect after `close`
-        returns.
+        returns. Sessions and waits for locks end first. A block that holds a lock is cancelled, and releases it.
         """
+        await self.tenures.end()
         if self._task is not None and not self._closed:
             self._on_closed()
             resolved = self._loop.create_future()
@@ -839,6 +895,7 @@ class Client(Administration):
                 self._driver.wake()
                 await asyncio.wait([resolved], timeout=CLOSE_S)
         if self._task is not None:
+            self.tenures.cancel()
             self._task.cancel()
             await asyncio.wait([self._task], timeout=1.0)
         await self._bus.close()
@@ -913,6 +970,9 @@ class KeyspaceHandle(HandleBase[V, W]):
     delete_prefix = scoped(Client.delete_prefix)
     touch = scoped(Client.touch)
     incr = scoped(Client.incr)
+    lock = scoped(Client.lock)
+    election = scoped(Client.election)
+    session = scoped(Client.session, typed_session)
     count = scoped(Client.count)
     sql = scoped(Client.sql)
     sql_arrow = scoped(Client.sql_arrow)

@@ -14,6 +14,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypedDi
 from typing_extensions import TypeVar
 
 from bus_kv.client.arguments import Text, as_key, check_scope
+from bus_kv.client.locks import KeySession, Lock
 from bus_kv.client.mirror import Mirror
 from bus_kv.client.results import Entry, PastVersion, Receipt
 from bus_kv.client.transactions import Backoff, Database, Result, Transaction, run_in_transaction
@@ -207,6 +208,9 @@ class HandleTransaction(Generic[V, W]):
     def delete(self, key: Text, *, if_version: Condition = LEFT_OUT) -> None:
         self.whole.delete(key, if_version=if_version, keyspace=self._keyspace)
 
+    def require(self, lock: Lock) -> None:
+        self.whole.require(lock)
+
     async def commit(self) -> None:
         await self.whole.commit()
 
@@ -261,6 +265,10 @@ async def typed_entries(handle: HandleBase[V, Any], entries: Awaitable[list[Entr
 
 def typed_scan(handle: HandleBase[V, Any], entries: AsyncIterator[Entry]) -> AsyncIterator[Entry[V]]:
     return (handle._type.entry(entry) async for entry in entries)
+
+
+def typed_session(handle: HandleBase[V, W], session: KeySession) -> KeySession[W]:
+    return session._encoding(handle._type.encode)
 
 
 def typed_watch(handle: HandleBase[V, Any], watch: Watch) -> Watch[V]:

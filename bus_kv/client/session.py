@@ -272,6 +272,11 @@ class Session(Router):
                 condition = versions[key] if versions else b.LEFT_OUT
                 self.write(kind, key, value, handle, now_ns, keyspace, level, condition, ttl_ms, trace)
 
+    def submit_together(self, batch: b.Batch, keyspace: str, handles: list[Any], now_ns: int) -> None:
+        """Send writes as one batch per group. A lane might divide them, and they would get different log times."""
+        batch.client, batch.numbers = self._next_request_ids(len(batch))
+        self.submit(PendingBatch(keyspace, handles, [now_ns + self.timeout_ns] * len(batch), batch), now_ns)
+
     def _is_bulk(self, handle: Any) -> bool:
         return type(handle) is tuple and type(handle[0]) is not Collector
 

@@ -15,12 +15,14 @@ from typing import Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
 from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, as_many, check_scope, check_whole
+from bus_kv.client.locks import Lock
 from bus_kv.client.queries import PIECE, TXN
 from bus_kv.client.results import Entry
 from bus_kv.errors import (
     BusKVError,
     Conflict,
     IndefiniteError,
+    LockLost,
     OutcomeUnknown,
     PreconditionFailed,
     ShardUnavailable,
@@ -81,6 +83,7 @@ class Transaction:
         self._operations: list[Body] = []
         self._newest: dict[tuple[str, bytes], int] = {}
         """The index of the last operation on each key."""
+        self._required: dict[Lock, Body] = {}
         self._request_id = ""
         self.is_over = self.may_be_committed = False
 
@@ -137,6 +140,16 @@ class Transaction:
         """Buffer a delete."""
         self._write({"op": "delete", "key": as_key(key)}, if_version, keyspace)
 
+    def require(self, lock: Lock) -> None:
+        """Commit only while this lock is held. The cluster checks that with the commit, so it relies on no clock.
+
+        Otherwise this call or the commit raises LockLost, and `Client.run` does not retry. The commit is at QUORUM.
+        """
+        self._check_open()
+        if not isinstance(lock, Lock):
+            raise TypeError(f"require takes the result of db.lock(), not {type(lock).__name__}")
+        self._required[lock] = lock._requirement()
+
     def _write(self, operation: Body, if_version: Condition, keyspace: str | None) -> None:
         self._check_open()
         if keyspace is not None and keyspace != self._keyspace:
@@ -167,10 +180,12 @@ class Transaction:
         is_retry = self.may_be_committed and not self.is_over
         if not is_retry:
             self._check_open()
+            for lock in self._required:
+                lock.check()
         self.is_over = self.may_be_committed = True
         self._request_id = self._request_id or self._db.new_request_id()
         try:
-            if self._operations or len(self._read) > 1:
+            if self._operations or self._required or len(self._read) > 1:
                 await self._send(self._operations, self._request_id)
         except BusKVError as failure:
             # After an attempt of unknown outcome only a final refusal is definite (C5).
@@ -197,14 +212,18 @@ class Transaction:
         for (own, key), entry in self._read.items():
             read: Body = {"key": key, "version": entry.version}
             reads.append(read if own == keyspace else {**read, "keyspace": own})
-        pieces = _pieces(keyspace, request_id, reads, operations, db.sizes.shared)
-        if len(pieces) == 1:
-            await db.call("txn", pieces[0])
-            return
+        pieces = _pieces(keyspace, request_id, [*reads, *self._required.values()], operations, db.sizes.shared)
+        for piece in pieces if self._required else ():
+            piece["consistency"] = "quorum"  # at ONE, a deposed primary could still know the old holder
         try:
-            await _send_pieces(db, pieces)
+            await (db.call("txn", pieces[0]) if len(pieces) == 1 else _send_pieces(db, pieces))
         except (asyncio.CancelledError, IndefiniteError):
-            db.leave_transaction(keyspace, operations, request_id)
+            if len(pieces) > 1:
+                db.leave_transaction(keyspace, operations, request_id)
+            raise
+        except Conflict as conflict:
+            for lock in self._required if conflict.is_final else ():
+                await lock._explain_conflict()
             raise
 
     def rollback(self) -> None:
@@ -240,7 +259,7 @@ async def run_in_transaction(
 async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: Backoff) -> Result:
     try:
         result = await work(tx)
-    except Conflict:
+    except (Conflict, LockLost):
         raise
     except Exception:
         if not (tx.is_over or tx.may_be_committed):

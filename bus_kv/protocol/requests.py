@@ -246,7 +246,7 @@ class CheckedTxn(dict[str, Any]):
             if ttl_ms := item.get("ttl_ms"):
                 ttls_ms[i] = ttl_ms
         batch = Batch(bytes(kinds), keys, values, conditions=conditions, ttls_ms=ttls_ms, atomic=True)
-        return DataRequest("txn", keyspace, None, None, batch, len(reads)).in_keyspaces(keyspaces)
+        return DataRequest("txn", keyspace, self.get("consistency"), None, batch, len(reads)).in_keyspaces(keyspaces)
 
 
 # ---- scans and their cursors ----

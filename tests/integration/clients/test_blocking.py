@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv import Client, DistributedKVDB, LocalCluster
+from bus_kv import Client, DistributedKVDB, Leader, LocalCluster, LockLost, LockTimeout
 from bus_kv.errors import BusKVError, NoShard, PreconditionFailed
 from tests.support.command import DEADLINE_S
 
@@ -252,3 +252,36 @@ def test_a_second_node_restores_the_majority_unless_the_user_has_lowered_it(
         cluster.add_node()
         assert db.map().keyspaces["default"].min_copies == afterwards
         db.put("k", "two nodes are no majority of five", keyspace="wide")
+
+
+def test_a_thread_learns_of_a_lost_lock_when_it_asks(db: DistributedKVDB) -> None:
+    def work() -> None:
+        with db.lock("job", ttl_ms=2000) as lock:
+            with pytest.raises(LockTimeout):
+                db.lock("job", timeout_s=0).acquire()
+            with db.transaction() as tx:
+                tx.require(lock)
+                tx.put("guarded", str(lock.token))
+            db.delete("_lock/job/holder")
+            assert lock.wait_lost()
+            assert not lock.is_held
+            with pytest.raises(LockLost):
+                db.run(lambda tx: tx.require(lock))
+            db.put("unguarded", "the thread goes on")
+
+    with pytest.raises(LockLost):
+        work()
+    assert [entry.text for entry in db.get_many(["guarded", "unguarded"])] == ["1", "the thread goes on"]
+
+
+def test_an_election_and_a_session(db: DistributedKVDB) -> None:
+    election = db.election("boss", ttl_ms=600_000)
+    leaders = election.observe()
+    assert next(leaders) is None
+    with election.campaign("me") as lock, db.session(600_000) as session:
+        assert next(leaders) == election.leader() == Leader(b"me", lock.token)
+        session.put("up/me", "")
+        assert (db.get("up/me").found, session.is_alive, session.wait_lost(0)) == (True, True, False)
+        election.resign()
+        assert next(leaders) is None
+    assert not db.get("up/me").found

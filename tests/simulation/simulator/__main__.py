@@ -32,8 +32,10 @@ def main() -> int:
     parser.add_argument("--disaster", action="store_true", help="lose most nodes, and recover")
     parser.add_argument("--watch", action="store_true", help="add clients that watch keys")
     parser.add_argument("--cuts", action="store_true", help="take the cuts of backups")
+    parser.add_argument("--locks", action="store_true", help="add clients that use locks and sessions")
     arguments = parser.parse_args()
     modes = {"has_disaster": arguments.disaster, "has_watchers": arguments.watch, "has_cuts": arguments.cuts}
+    modes["has_locks"] = arguments.locks
     if arguments.seed is not None:
         print(run(arguments.seed, True, **modes))
         return 0
@@ -62,6 +64,7 @@ def run_many(seeds: range, **modes: bool) -> int:
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "
         f"{sum(r.recovered for r in done)} forced recoveries, "
         f"{sum(r.told for r in done)} watched changes, {sum(r.cuts for r in done)} cuts, "
+        f"{sum(r.guarded for r in done)} commits under a lock, "
         f"{time.monotonic() - started:.1f} s: {len(failures)} failed"
     )
     return 1 if failures else 0

@@ -84,7 +84,9 @@ class Cluster:
 
     def _process(self, name: str, has_disk: bool) -> Process:
         disk = Disk(self.world, name) if has_disk else None
-        return Process(self.world, self.bus, self.store, name, self.peers, self.shape.knobs, disk)
+        process = Process(self.world, self.bus, self.store, name, self.peers, self.shape.knobs, disk)
+        process.has_skew = self.shape.has_skew
+        return process
 
     def start(self) -> None:
         if self.shape.layouts:

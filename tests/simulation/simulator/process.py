@@ -96,6 +96,7 @@ class Process:
         self.tap: Callable[[Publish], None] = lambda _: None
         """Called with every published message before it is sent."""
         self.after_turn: Callable[[Ready], None] = lambda _: None
+        self.has_skew = True
         self._skew_ns = self._drift_ppm = self._drift_since_ns = 0
         self._random = world.random(f"process/{name}")
         self._turn_due = False
@@ -116,7 +117,7 @@ class Process:
 
     def set_clock(self, off_ns: int = 0) -> None:
         """Set the clock for the next start: a random skew of seconds, plus `off_ns`."""
-        self._skew_ns = self._random.randint(-5, 5) * SECOND_NS // 2 + off_ns
+        self._skew_ns = self._random.randint(-5, 5) * self.has_skew * SECOND_NS // 2 + off_ns
         self._drift_since_ns = self.world.now_ns
 
     def begin(self, machine: Machine) -> None:

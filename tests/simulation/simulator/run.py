@@ -23,6 +23,7 @@ from tests.simulation.simulator.deletions import Deletions, without_giving_up
 from tests.simulation.simulator.describe import describe_map
 from tests.simulation.simulator.disaster import Disaster, for_disaster, without_waiting
 from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.locks import LockUsers, for_locks
 from tests.simulation.simulator.logs import Logs
 from tests.simulation.simulator.refreshes import Refreshes
 from tests.simulation.simulator.shape import KEYS, Shape, draw_shape
@@ -74,28 +75,37 @@ class Result:
     told: int
     """Changes that watchers received."""
     cuts: int
+    guarded: int
+    """Transactions that committed under a lock."""
 
 
 def run(
-    seed: int, trace: bool = False, has_disaster: bool = False, has_watchers: bool = False, has_cuts: bool = False
+    seed: int,
+    trace: bool = False,
+    has_disaster: bool = False,
+    has_watchers: bool = False,
+    has_cuts: bool = False,
+    has_locks: bool = False,
 ) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
     shape = for_disaster(draw_shape(world), world) if has_disaster else draw_shape(world)
     shape = for_watchers(shape, world) if has_watchers else shape
+    shape = for_locks(shape, world) if has_locks else shape
     try:
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(patch.object(module, name, getattr(module, name) // shape.haste))
-            return _run(world, shape, has_disaster, has_watchers, has_cuts)
+            return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
-        flags = " ".join(["--disaster"] * has_disaster + ["--watch"] * has_watchers + ["--cuts"] * has_cuts)
+        modes = {"--disaster": has_disaster, "--watch": has_watchers, "--cuts": has_cuts, "--locks": has_locks}
+        flags = " ".join(flag for flag, is_set in modes.items() if is_set)
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has_cuts: bool) -> Result:
+def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has_cuts: bool, has_locks: bool) -> Result:
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -116,6 +126,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
     watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
     refreshes = Refreshes(cluster, history)
     cuts = Cuts(cluster, has_cuts, refreshes)
+    lock_users = LockUsers(cluster, has_locks)
     world.run_until(world.now_ns + shape.safety_ns)
     disaster = Disaster(cluster, faults)
     if has_disaster:
@@ -124,6 +135,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
         disaster.recover()
         world.run_until(world.now_ns + 2 * shape.safety_ns)
     faults.heal()
+    lock_users.heal()
     if faults.needs_recovery:
         disaster.recover_minority()
     spare.has_ended = deletions.has_ended = True
@@ -132,6 +144,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
     for client in clients:
         client.stopped = True
     upgrading.complete(world.now_ns + LIVENESS_NS)
+    lock_users.drain(world.now_ns + LIVENESS_NS)
     _rest(cluster, clients)
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")
@@ -141,6 +154,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
         _rest(cluster, clients)
     logs = check_groups(cluster)
     watchers.check(logs, history, final_ns)
+    guarded = lock_users.check(logs)
     if faults.needs_recovery:  # a get at ONE may have seen a write at ONE that only the lost disk had
         history[:] = [call for call in history if call.is_write or call.level != "one"]
     checkers.check_calls(logs, history)
@@ -166,6 +180,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
         len(cluster.store.recovered),
         sum(len(watcher.told) for watcher in watchers.all),
         len(cuts.taken),
+        guarded,
     )
 
 

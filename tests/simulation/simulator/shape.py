@@ -119,6 +119,8 @@ class Shape:
     joining: int = 0
     """Number of nodes that first start during the safety phase."""
     has_drift: bool = False
+    has_skew: bool = True
+    """Whether clocks differ by seconds."""
 
     @property
     def keyspaces(self) -> list[str]:

@@ -28,18 +28,19 @@ DEFINITE = {
     "QUOTA_EXCEEDED": 507,
 }
 INDEFINITE = {"OUTCOME_UNKNOWN": 504, "CONSISTENCY_NOT_MET": 424, "INTERNAL": 500}
+LOCAL = ("CLIENT_CLOSED", "VALUE_MISMATCH", "LOCK_TIMEOUT", "LOCK_LOST", "SESSION_LOST")
 RETRIABLE = {"NOT_PRIMARY", "WRONG_SHARD", "STALE_EPOCH", "SHARD_UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
 
 
 def test_the_codes_are_those_of_the_contract() -> None:
     codes = {code: cls.status for code, cls in CODES.items()}
-    assert codes == DEFINITE | INDEFINITE | {"CLIENT_CLOSED": 500, "VALUE_MISMATCH": 500}, "which never travel"
+    assert codes == DEFINITE | INDEFINITE | dict.fromkeys(LOCAL, 500), "which never travel"
 
 
 @pytest.mark.parametrize("code", CODES)
 def test_each_class_has_the_attributes_of_its_code(code: str) -> None:
     error = CODES[code]("what to do")
-    assert error.definite is (code in {*DEFINITE, "CLIENT_CLOSED", "VALUE_MISMATCH"})
+    assert error.definite is (code in {*DEFINITE, *LOCAL})
     assert error.retriable is (code in RETRIABLE)
     assert error.to_body() == {"code": code, "message": "what to do", "retry": code in RETRIABLE}
 

@@ -1,0 +1,449 @@
+"""Locks, elections and sessions on asyncio. bus_kv/coordination makes their decisions.
+
+Each has one task that owns its keys and deletes them when it is cancelled. So a caller may be cancelled at any moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import ClassVar, Generic, Protocol, Self
+
+from typing_extensions import TypeVar
+
+from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, check_kind, check_scope, check_whole
+from bus_kv.client.results import Count, Entry, Receipt
+from bus_kv.client.watch import Watch
+from bus_kv.coordination.keeper import SESSION_BEAT, TTL_MS_MIN, Keeper
+from bus_kv.coordination.lock import Contender, Grant, LockKeys
+from bus_kv.coordination.port import Write, batch_of
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import (
+    BusKVError,
+    ClientClosed,
+    CursorTooOld,
+    LockLost,
+    MalformedRequest,
+    OutcomeUnknown,
+    PreconditionFailed,
+    SessionLost,
+)
+from bus_kv.knobs import SECOND_NS, TTL_MS_MAX
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, Condition, Sizes
+from bus_kv.protocol.requests import Body, given
+from bus_kv.runtime.clock import uptime_ns
+
+FORMAT_NEEDED = 2
+"""The first format with refreshes."""
+NAME_BYTES_MAX = 1000
+SESSION_KEYS_MAX = 1000
+"""A beat is one batch per group, and each put sends one."""
+RELEASE_S = 2.0
+"""How long a caller waits for the deletion of its keys. The deletion goes on after that."""
+SLEEP_S_MAX = 1.0
+"""The event loop's clock stops while the machine is suspended, so a longer sleep could miss a deadline by more."""
+_CLOSED = "the client was closed: open another one"
+
+Key = TypeVar("Key", bound=Text)
+Stored = TypeVar("Stored", default=Text)
+Other = TypeVar("Other")
+
+
+class KeyClient(Protocol):
+    """The methods of `Client` that this module uses."""
+
+    sizes: Sizes
+    tenures: Tenures
+
+    async def get(self, key: Text, *, consistency: str | None, keyspace: str) -> Entry: ...
+
+    async def incr(self, key: Text, *, ttl_ms: int | None, consistency: str | None, keyspace: str) -> Count: ...
+
+    async def _write_together(self, batch: Batch, keyspace: str) -> list[Receipt | BusKVError]: ...
+
+    async def call(self, verb: str, fields: dict[str, object]) -> object: ...
+
+    async def _require_format(self, needed: int, what: str) -> None: ...
+
+    def watch(self, *, key: Text | None, values: bool, keyspace: str, timeout_s: float | None) -> Watch: ...
+
+
+class Tenures:
+    """The open locks and sessions of one client, and their tasks."""
+
+    def __init__(self) -> None:
+        self.open: set[Tenure] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def spawn(self, work: Coroutine[object, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def end(self) -> None:
+        """End all before the client closes, and give them time to delete their keys."""
+        if owners := [owner for tenure in [*self.open] if (owner := tenure._on_close())]:
+            await asyncio.wait(owners, timeout=RELEASE_S)
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+
+@dataclass
+class _ClientPort:
+    db: KeyClient
+    keyspace: str
+
+    def now_ns(self) -> int:
+        return uptime_ns()
+
+    async def sleep(self, duration_ns: int) -> None:
+        await asyncio.sleep(min(duration_ns / SECOND_NS, SLEEP_S_MAX))
+
+    def spawn(self, work: Coroutine[object, None, None]) -> None:
+        self.db.tenures.spawn(work)
+
+    async def get(self, key: bytes) -> Entry:
+        return await self.db.get(key, consistency="quorum", keyspace=self.keyspace)
+
+    async def incr(self, key: bytes, ttl_ms: int) -> int:
+        return (await self.db.incr(key, ttl_ms=ttl_ms, consistency="quorum", keyspace=self.keyspace)).value
+
+    async def write(self, writes: Sequence[Write]) -> Sequence[Receipt | BusKVError]:
+        try:
+            return await self.db._write_together(batch_of(writes), self.keyspace)
+        except BusKVError as error:
+            return [error] * len(writes)
+
+    async def call(self, verb: str, fields: dict[str, object]) -> object:
+        return await self.db.call(verb, fields | given(keyspace=self.keyspace, consistency="quorum"))
+
+
+class Tenure:
+    """Keys that are kept alive, and the `async with` block that is cancelled if they are lost. It is used once."""
+
+    _LOST: ClassVar[type[LockLost | SessionLost]]
+    _keeper: Keeper
+
+    def __init__(self, db: KeyClient, keyspace: str, ttl_ms: int, what: str) -> None:
+        check_scope(keyspace, None)
+        check_whole("ttl_ms", ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
+        self._db, self._port, self._what = db, _ClientPort(db, keyspace), what
+        self._owner: asyncio.Task[None] | None = None
+        self._begun: asyncio.Future[None]
+        self._has_begun = False
+        self._ended = asyncio.Event()
+        self._block: asyncio.Task[object] | None = None
+        """The task that runs the block, as long as a loss has to cancel it."""
+        self._cancellations = 0
+        """Those that the block's task had when it entered."""
+        self._has_cancelled = self._is_given_up = False
+
+    async def _take(self) -> None:
+        """Get the keys."""
+
+    async def _delete(self) -> None:
+        raise NotImplementedError
+
+    async def _begin(self) -> None:
+        if self._owner is not None or self._is_given_up:
+            raise RuntimeError(f"this object for {self._what} has been used: get a new one from the client")
+        loop = asyncio.get_running_loop()
+        # Any thread may notice the loss. And if the block cancelled itself, it might be hit only after its end.
+        self._keeper.on_lost = partial(loop.call_soon_threadsafe, self._on_lost)
+        self._begun, self._owner = loop.create_future(), self._db.tenures.spawn(self._own())
+        self._db.tenures.open.add(self)
+        try:
+            await self._begun
+            self._has_begun = True
+            self.check()  # the event loop may have been blocked since
+        except BaseException:
+            await self._end()
+            raise
+
+    async def _own(self) -> None:
+        try:
+            await self._db._require_format(FORMAT_NEEDED, self._what)
+            await self._take()
+            if not self._begun.done():
+                self._begun.set_result(None)
+            await asyncio.Event().wait()
+        except Exception as error:
+            self._refuse(error)
+        finally:
+            self._refuse(ClientClosed(_CLOSED))
+            self._db.tenures.open.discard(self)
+            await self._delete()
+
+    def _refuse(self, error: Exception) -> None:
+        if not self._begun.done():
+            self._begun.set_exception(error)
+
+    async def _end(self) -> None:
+        """Delete the keys. If another task runs the block, cancel that, and let its end delete them."""
+        self._keeper.end("it was given up")
+        if self._block in (None, asyncio.current_task()):
+            self._block, self._is_given_up = None, True
+            self._stop_owner()
+        if self._owner is not None:
+            await asyncio.wait([self._owner], timeout=RELEASE_S)
+
+    def _stop_owner(self) -> None:
+        if self._owner and self in self._db.tenures.open:  # a second cancellation would interrupt the deletion
+            self._refuse(self._LOST(f"another task has given up {self._what}"))
+            self._db.tenures.open.discard(self)
+            self._owner.cancel()
+
+    def _why_ended(self) -> str:
+        return self._keeper.why_ended() or ("" if self._has_begun else "it has not begun")
+
+    def check(self) -> None:
+        """Raise LockLost, or SessionLost, unless it is still held. This reads the clock, and sends no request."""
+        if reason := self._why_ended():
+            raise self._LOST(f"{self._what} is not held: {reason}; begin again")
+
+    async def wait_lost(self, timeout_s: float | None = None) -> bool:
+        """Wait until it is lost or given up, and return True. Return False after `timeout_s` seconds."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                if not self._why_ended():
+                    await self._ended.wait()
+        return bool(self._why_ended())
+
+    async def __aenter__(self) -> Self:
+        await self._begin()
+        self._block = asyncio.current_task()
+        self._cancellations = self._block.cancelling() if self._block else 0
+        return self
+
+    def _on_lost(self) -> None:
+        self._ended.set()
+        if self._block is not None:
+            self._has_cancelled = self._block.cancel()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        task, self._block = asyncio.current_task(), None
+        # As in `asyncio.timeout`, a cancellation by someone else is passed on.
+        is_own = self._has_cancelled and task is not None and task.uncancel() <= self._cancellations
+        try:
+            if (kind is None and not self._is_given_up) or (kind is asyncio.CancelledError and is_own):
+                self.check()
+        finally:
+            await self._end()
+
+    def _on_close(self) -> asyncio.Task[None] | None:
+        """End, because the client closes. Return the task that will delete the keys, if any."""
+        if self._block is asyncio.current_task():
+            self._block = None  # the closing must go on; the block gets its error at its end
+        self._keeper.end("the client was closed")
+        self._refuse(ClientClosed(_CLOSED))
+        if self._LOST is SessionLost:
+            self._stop_owner()
+        elif self._has_begun and self._block is None:
+            return None  # code that cannot be cancelled may still rely on the lock, so only its TTL ends it
+        return self._owner
+
+
+class Lock(Tenure):
+    """One acquisition of a lock: see `Client.lock`.
+
+    async with db.lock("job") as lock:
+        async with db.transaction() as tx:
+            tx.require(lock)
+            tx.put("report", "done")
+
+    If the lock may be lost, the block is cancelled and raises LockLost. A block that ends without another exception
+    raises it too, if the lock was lost by then. Without a block, use `acquire`, `check`, `wait_lost` and `release`.
+    """
+
+    _LOST = LockLost
+
+    def __init__(
+        self, db: KeyClient, name: str, ttl_ms: int, timeout_s: float | None, keyspace: str, value: Text = b""
+    ) -> None:
+        super().__init__(db, keyspace, ttl_ms, f"the lock {_checked_name(name)!r}")
+        if timeout_s is not None and not timeout_s >= 0:
+            raise ValueError("timeout_s must be a number of seconds, or None")
+        self._timeout_ns = NEVER_NS if timeout_s is None else int(min(timeout_s * SECOND_NS, NEVER_NS))
+        id = secrets.token_hex(16).encode()
+        self._contender = Contender(self._port, name, id, ttl_ms, as_bytes(value, "a value"))
+        self._keeper = self._contender.holding
+
+    @property
+    def token(self) -> int:
+        """A number that is greater than that of every earlier holder of the lock; 0 until it is acquired."""
+        return self._contender.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is held, by this machine's clock."""
+        return not self._why_ended()
+
+    async def acquire(self) -> None:
+        """Wait for the lock. Raises LockTimeout. After an error or a cancellation, nothing is held or queued."""
+        await self._begin()
+
+    async def release(self) -> None:
+        """Give up the lock, or the wait for it. This never fails: a lock that is not deleted expires.
+
+        If another task runs a block under the lock, that is cancelled first.
+        """
+        await self._end()
+
+    async def _take(self) -> None:
+        await self._contender.acquire(uptime_ns() + self._timeout_ns)
+
+    async def _delete(self) -> None:
+        await self._contender.leave()
+
+    def _requirement(self) -> Body:
+        """Return the read by which a transaction requires the lock."""
+        self.check()
+        return Body(keyspace=self._port.keyspace) | self._contender.requirement
+
+    async def _explain_conflict(self) -> None:
+        """Raise LockLost if the lock may be why a transaction was refused."""
+        await self._contender.verify()
+        self.check()
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """The leader of an election: the `value` that it campaigned with, and the `token` of its lock."""
+
+    value: bytes
+    token: int
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises UnicodeDecodeError."""
+        return self.value.decode()
+
+
+class Election:
+    """The choice of one leader among candidates: see `Client.election`. The leader holds the lock of the same name."""
+
+    def __init__(self, db: KeyClient, name: str, ttl_ms: int, keyspace: str) -> None:
+        self._db, self._name, self._ttl_ms, self._keyspace = db, name, ttl_ms, keyspace
+        self._newest = Lock(db, name, ttl_ms, None, keyspace)  # this checks the arguments
+        self._key = LockKeys.of(name).holder
+
+    def campaign(self, value: Text, *, timeout_s: float | None = None) -> Lock:
+        """Return the lock whose holder leads: `async with election.campaign(address) as lock`.
+
+        Candidates lead in order of arrival, and observers see the leader's `value`.
+        """
+        self._newest = Lock(self._db, self._name, self._ttl_ms, timeout_s, self._keyspace, value)
+        return self._newest
+
+    async def resign(self) -> None:
+        """End the newest campaign of this object, as `Lock.release` does. The end of its block does so too."""
+        await self._newest.release()
+
+    async def leader(self) -> Leader | None:
+        """Return the leader, or None. A leader that has died is returned until its TTL ends."""
+        return _leader((await self._db.get(self._key, consistency="quorum", keyspace=self._keyspace)).value)
+
+    async def observe(self) -> AsyncIterator[Leader | None]:
+        """Yield the leader, and then each later one. None means that nobody leads. It waits out any outage."""
+        known: Leader | bool | None = False
+        while True:
+            with suppress(CursorTooOld):  # begin again with the present leader
+                watch = await self._db.watch(key=self._key, values=True, keyspace=self._keyspace, timeout_s=None)
+                change = watch.take()
+                while True:
+                    if (leader := _leader(change.value if change else None)) != known:
+                        yield (known := leader)
+                    change = await anext(watch)
+
+
+class KeySession(Tenure, Generic[Stored]):
+    """Keys that live as long as the program does: see `Client.session`.
+
+    async with db.session(10_000) as session:
+        await session.put("services/mail/10.0.0.7", "up")
+
+    The end of the block deletes the keys. If one of them may have expired, or someone else has changed it, the block
+    is cancelled and raises SessionLost. Without a block, use `open`, `check`, `wait_lost` and `close`.
+    """
+
+    _LOST = SessionLost
+
+    def __init__(self, db: KeyClient, ttl_ms: int, keyspace: str, encode: Callable[[Text, Stored], bytes]) -> None:
+        super().__init__(db, keyspace, ttl_ms, "the session")
+        self._ttl_ms, self._encode = ttl_ms, encode
+        self._keeper = Keeper(self._port, ttl_ms, SESSION_BEAT, phase=random.random())
+        self._changing = asyncio.Lock()
+
+    def _encoding(self, encode: Callable[[Text, Other], bytes]) -> KeySession[Other]:
+        return KeySession(self._db, self._ttl_ms, self._port.keyspace, encode)
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the session keeps its keys, by this machine's clock."""
+        return not self._why_ended()
+
+    async def open(self) -> None:
+        """Begin the session, without keys."""
+        await self._begin()
+
+    async def close(self) -> None:
+        """Delete the keys that nobody else has changed. This never fails: a key that is not deleted expires."""
+        await self._end()
+
+    async def put(self, key: Text, value: Stored, *, if_absent: bool = False) -> Receipt:
+        """Write a key, and keep it alive. This also refreshes the other keys, so write many with `put_many`.
+
+        Raises SessionLost, or the errors of `Client.put`. After OutcomeUnknown the key is not kept: put it again.
+        """
+        return (await self.put_many({key: value}, if_absent=if_absent))[0]
+
+    async def put_many(self, items: Mapping[Key, Stored], *, if_absent: bool = False) -> list[Receipt]:
+        """Write keys as `put` does, not atomically. A session has at most 1,000 keys."""
+        values = {as_key(key): self._encode(key, value) for key, value in items.items()}
+        b.check_values([*values.values()], self._db.sizes.value)
+        return await self._change(values, as_condition(b.LEFT_OUT, if_absent=if_absent), [])
+
+    async def delete(self, key: Text) -> None:
+        """Delete a key of the session. Other keys are left alone. After an error, the key expires."""
+        with suppress(PreconditionFailed):
+            await self._change({}, b.LEFT_OUT, [as_key(key)])
+
+    async def _change(self, values: dict[bytes, bytes], condition: Condition, deleted: list[bytes]) -> list[Receipt]:
+        async def change() -> Sequence[object]:
+            async with self._changing:
+                self.check()
+                if len(self._keeper.versions.keys() | values.keys()) > SESSION_KEYS_MAX:
+                    raise MalformedRequest(f"a session has at most {SESSION_KEYS_MAX} keys: open another one")
+                return await (self._keeper.put(values, condition) if values else self._keeper.delete(deleted))
+
+        # The session has to learn the new versions even if the caller is cancelled.
+        outcomes = await asyncio.shield(change())
+        for outcome in outcomes:
+            if isinstance(outcome, BusKVError):
+                raise outcome.advising("write the key again") if isinstance(outcome, OutcomeUnknown) else outcome
+        return [outcome for outcome in outcomes if isinstance(outcome, Receipt)]
+
+    async def _delete(self) -> None:
+        self._keeper.end("it was closed")
+        async with self._changing:
+            await self._keeper.delete([*self._keeper.versions])
+
+
+def _checked_name(name: str) -> str:
+    check_kind("name", name, str)
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        raise MalformedRequest(f"the name of a lock must have 1 to {NAME_BYTES_MAX} bytes")
+    return name
+
+
+def _leader(stored: bytes | None) -> Leader | None:
+    return Leader(grant.value, grant.token) if (grant := Grant.decode(stored)) else None

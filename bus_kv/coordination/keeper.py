@@ -1,0 +1,129 @@
+"""Keeps keys alive, and decides when they count as lost: the holder key of a lock, a waiter's place, or a session.
+
+    sent       refresh is due     further refreshes, while none succeeds     lost   the keys may expire
+      |-------------|-------|-------|-------|-------|-------|-------|----------|-------|
+      0            0.25                                                       0.9      1 TTL
+
+`sent` is the time at which the newest successful beat was sent. The server extended the TTL later than that (L3).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from bus_kv.coordination.port import Port, Versioned, Write
+from bus_kv.errors import BusKVError, PreconditionFailed
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Condition, Version
+
+TTL_MS_MIN = 100
+LOCK_BEAT, SESSION_BEAT = 1 / 4, 1 / 3
+"""Time between beats, as a share of the TTL. A session has many keys, so it trades some margin for cost."""
+RETRY = 0.1
+"""Time after which a beat without success is followed by another one."""
+TRUSTED = 0.9
+"""The share of the TTL that the holder relies on. The rest allows for the rates of clocks, and for stopping."""
+
+
+class Keeper:
+    """Keys that are refreshed together. If one of them is lost, all are, and for good."""
+
+    def __init__(self, port: Port, ttl_ms: int, beat: float, phase: float = 1.0) -> None:
+        """`phase`, from 0 to 1, shortens the first interval after a put. It spreads the beats of many keepers."""
+        self._port, self._ttl_ms = port, ttl_ms
+        self._beat, self._phase = beat, phase
+        self.versions: dict[bytes, Version] = {}
+        self.on_lost: Callable[[], object] = lambda: None
+        self._sent_ns = self._due_ns = self._beats = 0
+        self._writing: set[bytes] = set()
+        """Keys with a write in flight. Their versions may be outdated, so a refused refresh says nothing."""
+        self._is_running = False
+        self._why_ended = self._last_failure = ""
+
+    def why_ended(self) -> str:
+        """Return why the keys are no longer kept, or "". It reads the clock, so it is right after any pause."""
+        if self.versions and self._port.now_ns() >= self._deadline_ns:
+            self.end(f"no refresh has succeeded for {self._ttl_ms * TRUSTED:.0f} ms{self._last_failure}")
+        return self._why_ended
+
+    def end(self, reason: str) -> None:
+        """Stop refreshing. The first reason stays."""
+        if not self._why_ended:
+            self._why_ended = reason
+            self.on_lost()
+
+    def adopt(self, key: bytes, version: Version, sent_ns: int) -> None:
+        """Keep a key whose TTL was set by a request that was sent at this time."""
+        if not self.versions:
+            self._sent_ns, self._due_ns = sent_ns, self._after(sent_ns, self._beat * self._phase)
+        self.versions[key], self._sent_ns = version, min(self._sent_ns, sent_ns)
+        if not self._is_running:
+            self._is_running = True
+            self._port.spawn(self._run())
+
+    @property
+    def _deadline_ns(self) -> int:
+        return self._after(self._sent_ns, TRUSTED)
+
+    def _after(self, start_ns: int, share: float) -> int:
+        return start_ns + int(self._ttl_ms * MILLISECOND_NS * share)
+
+    # ---- beats ----
+
+    async def _run(self) -> None:
+        while self.versions and not self.why_ended():
+            now_ns = self._port.now_ns()
+            if now_ns >= self._due_ns:
+                self._due_ns = self._after(now_ns, RETRY)
+                self._port.spawn(self._refresh())
+            # Nothing wakes this loop, so it looks in time for a beat that a put has brought forward.
+            await self._port.sleep(min(self._due_ns, self._deadline_ns, self._after(now_ns, RETRY)) - now_ns)
+        self._is_running = False
+
+    async def _refresh(self) -> None:
+        if self.versions and not self.why_ended():
+            await self._send([], self._beat)
+
+    async def _send(self, puts: list[Write], interval: float) -> Sequence[Versioned | BusKVError]:
+        """Send the puts with a refresh of all keys, which gives them one expiry time. Return the puts' outcomes."""
+        sent_ns, versions = self._port.now_ns(), {**self.versions}
+        refreshes = [Write(b.REFRESH, key, None, version, self._ttl_ms) for key, version in versions.items()]
+        self._beats += 1
+        outcomes = await self._port.write(refreshes + puts)
+        is_whole = self.versions.items() <= versions.items()
+        for (_, key, _, version, _), outcome in zip(refreshes, outcomes, strict=False):
+            if not isinstance(outcome, BusKVError) or self.versions.get(key) != version:
+                continue
+            is_whole, self._last_failure = False, f" ({outcome.message})"
+            if isinstance(outcome, PreconditionFailed) and key not in self._writing:
+                self.end(f"the key {key.decode(errors='replace')!r} has expired, or was changed by someone else")
+        if is_whole and refreshes and sent_ns >= self._sent_ns and not self.why_ended():
+            self._sent_ns, self._due_ns, self._last_failure = sent_ns, self._after(sent_ns, interval), ""
+        return outcomes[len(refreshes) :]
+
+    # ---- changes; one at a time ----
+
+    async def put(self, values: Mapping[bytes, bytes], condition: Condition) -> Sequence[Versioned | BusKVError]:
+        """Write keys and keep them. A key whose put has an unknown outcome has no known version, and is dropped."""
+        sent_ns, beats = self._port.now_ns(), self._beats + 1
+        puts = [Write(b.PUT, key, value, condition, self._ttl_ms) for key, value in values.items()]
+        self._writing = {*values}
+        # This is a beat too. Another one would lack the new keys, so it waits unless it is urgent.
+        self._due_ns = max(self._due_ns, min(self._after(sent_ns, RETRY), self._after(self._sent_ns, 2 * self._beat)))
+        outcomes = await self._send(puts, self._beat * self._phase)
+        self._writing = set()
+        for key, outcome in zip(values, outcomes, strict=True):
+            if not isinstance(outcome, BusKVError):
+                assert outcome.version is not None
+                self.adopt(key, outcome.version, sent_ns)
+            elif not outcome.definite:
+                self.versions.pop(key, None)
+        if self._beats != beats:
+            self._due_ns = sent_ns  # a beat has passed the put, so their keys would not end together
+        return outcomes
+
+    async def delete(self, keys: Sequence[bytes]) -> Sequence[Versioned | BusKVError]:
+        """Stop keeping these keys, and delete those that still have their versions (L4)."""
+        deletes = [Write(b.DELETE, key, None, self.versions.pop(key)) for key in keys if key in self.versions]
+        return await self._port.write(deletes) if deletes else []
