@@ -8,7 +8,7 @@ from itertools import count
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Effect, Warn
+from bus_kv.core.machine import Effect, StoreCas, Stored, StoreGet, Warn
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError
@@ -49,6 +49,7 @@ class CoordinatorContext:
         self.effects: list[Effect] = []
         self.timers: Timers[Callable[[], None]] = Timers()
         self.dropped = Dropped()
+        self.store_calls: dict[int, Callable[[Stored], None]] = {}
         self.next_correlation = count(1).__next__
         # Clients do not contact a primary that is still opening, so they would not report that it is unreachable.
         self.calls = NodeCalls(self, config.subjects, FORGET_AFTER_NS, on_unreachable)
@@ -67,6 +68,12 @@ class CoordinatorContext:
             self.view.store_failures[key] = failure
         if failure not in (None, before):
             self.add_effect(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
+
+    def ask_store(self, request: StoreGet | StoreCas, on_done: Callable[[Stored], None]) -> None:
+        """Send a request to the store under a new correlation. The store's driver always reports an outcome."""
+        request.correlation = self.next_correlation()
+        self.store_calls[request.correlation] = on_done
+        self.add_effect(request)
 
     def query(self, node: str, request: NodeRequest[R], on_done: Reply[R]) -> None:
         """Send a request once. `on_done` gets the reply, or NO_ANSWER: after a timeout, or soon if the node is down."""

@@ -72,7 +72,7 @@ class CoordinatorMachine:
         self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
         self._coordinators = Coordinators(context)
-        self._admin = Admin(view, context.query, self.operations, config.max_payload_bytes)
+        self._admin = Admin(view, context.query, context.ask_store, self.operations, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
         self._is_dirty = True
         """Whether an event of this turn may call for a new map."""
@@ -143,6 +143,8 @@ class CoordinatorMachine:
                 was_active = self.lease.active
                 self.lease.on_stored(event)
                 self._is_dirty |= self.lease.active != was_active
+            case Stored() if on_done := self._context.store_calls.pop(event.correlation, None):
+                on_done(event)
             case Stored():
                 self._is_dirty = True
                 self._on_stored(event)

@@ -7,7 +7,7 @@ do not import the module that imports them.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b, shake_128
 from itertools import repeat
@@ -54,7 +54,7 @@ class NodeConfig:
     """Returns the system clock in milliseconds, for heartbeats and for the start of an epoch."""
     cpu: Callable[[], tuple[float, float]] = lambda: (0, 0)
     """Returns `Heartbeat.cpu` and `Heartbeat.idle_cores`."""
-    usage: Callable[[], dict[str, float]] = dict
+    usage: Callable[[], Mapping[str, object]] = dict
     """Returns the process's use of CPU, memory and disk, for the verb `samples`."""
     forbidden: Callable[[], str] = str
     """Returns `Heartbeat.forbidden`."""

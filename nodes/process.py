@@ -132,7 +132,7 @@ class NodeProcess:
             weight=options.weight,
             clock=system_ms,
             cpu=CpuMeter().read,
-            usage=partial(usage, options.data),
+            usage=lambda: {**usage(options.data), "nats": self._bus.peer()},
             forbidden=lambda: self._bus.forbidden() or self._requests.forbidden(),
             is_connected=lambda: self._bus.is_connected and self._requests.is_connected,
         )

@@ -14,7 +14,7 @@ from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
 from bus_kv.routing.atomic import Collector
 from bus_kv.routing.pending import Retried
 
-ADMIN_READING_VERBS = ("check", "cut", "failovers")
+ADMIN_READING_VERBS = ("backups", "check", "cut", "failovers")
 ADMIN_TIMEOUT_NS = 12 * SECOND_NS
 """Longer than the 10 s that a coordinator may take to report a failure."""
 QUICK_NS = 250 * MILLISECOND_NS

@@ -33,10 +33,23 @@ class SamplePage(TypedDict):
     more: bool
 
 
+class NatsPeer(TypedDict):
+    """The NATS server to which a process is connected."""
+
+    id: str
+    name: str
+    """Its `server_name`, or else its address."""
+    version: str
+    cluster: str
+    urls: list[str]
+    """The addresses that it announces for the servers of its cluster."""
+
+
 class SamplesReply(SamplePage):
     time_ms: Count
     cpu_s: NotRequired[float]
     memory_bytes: NotRequired[Count]
     disk_used_bytes: NotRequired[Count]
     disk_free_bytes: NotRequired[Count]
+    nats: NotRequired[NatsPeer | None]
     lag: dict[str, dict[str, Count]]

@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, field, structs
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
 from bus_kv.knobs import REPLICATION_FACTOR_MAX, TTL_MS_MAX
-from bus_kv.protocol.codec import Id, shaped
+from bus_kv.protocol.codec import Count, Id, TimeMs, shaped
 from bus_kv.protocol.settings import CLUSTER_SETTINGS, FLAG, between
 from bus_kv.protocol.shard_map import STAGED_PREFIX
 
@@ -158,6 +158,14 @@ class FailoversRequest(AdminRequest):
 
 class OperationsRequest(AdminRequest):
     id: Annotated[str, Meta(description="the id of an operation; see `bus-kv operations list`")] | None = None
+
+
+BackedUp = tuple[Id, Count, TimeMs]
+"""A keyspace, its identity, and the time of a backup's cut."""
+
+
+class BackupsRequest(AdminRequest):
+    completed: Annotated[list[BackedUp], Meta(description="a list of [keyspace, identity, time in ms]")] = []
 
 
 class UpgradeRequest(AdminRequest):

@@ -71,6 +71,11 @@ class UpgradeStatus(Struct, omit_defaults=True):
         return [process.id for process in self.processes if process.role == "coordinator"]
 
 
+class LastBackups(Struct):
+    keyspaces: dict[str, int]
+    """The time of the last completed backup of each keyspace that has one, in milliseconds since 1970."""
+
+
 class KeyspaceAtCut(Struct, kw_only=True, omit_defaults=True):
     policy: Literal["range", "hash"]
     replication_factor: int

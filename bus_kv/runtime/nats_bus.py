@@ -29,6 +29,7 @@ from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.machine import Responded, Stored
+from bus_kv.core.samples import NatsPeer
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
@@ -274,6 +275,15 @@ class NatsBus:
     def max_payload_bytes(self) -> int:
         """The largest message that this connection may send. It may receive larger ones."""
         return self._client.max_payload
+
+    def peer(self) -> NatsPeer | None:
+        """Describe the server, or return None without a connection."""
+        info, url = self._client.server_info, self._client.connected_url
+        if url is None:
+            return None
+        id, name, version, cluster = (str(info.get(n, "")) for n in ("server_id", "server_name", "version", "cluster"))
+        name = f"{url.hostname}:{url.port}" if name in ("", id) else name
+        return NatsPeer(id=id, name=name, version=version, cluster=cluster, urls=self._client.announced_urls[:32])
 
     def forbidden(self) -> str:
         """Describe what NATS has recently forbidden to this connection, or return ""."""

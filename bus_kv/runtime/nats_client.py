@@ -46,6 +46,8 @@ class NatsClient(Client):
         self.on_max_payload: Callable[[int], None] = lambda _: None
         self.on_subscription_limit: Callable[[], bool] = lambda: False
         """Called for each refused subscription. Unless it returns True, the connection is closed."""
+        self.announced_urls: list[str] = []
+        """The current addresses of the cluster's servers. The pool of nats-py also keeps those that are gone."""
         self.paused_after_ns = 0
         """If no pong has come by this uptime, the process was paused."""
         self._writer: Any = None
@@ -62,6 +64,7 @@ class NatsClient(Client):
             transport.connect_tls = partial(_connect_tls, transport)
         elif info.get("max_payload", 0) > 0:
             self.set_max_payload(info["max_payload"])
+        self.announced_urls = sorted(info.get("connect_urls") or ())
         await super()._process_info(info, initial_connection)
 
     def take_over(self, on_connected: Callable[[], Callable[[bytes], bytes]]) -> None:

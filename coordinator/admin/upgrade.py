@@ -47,7 +47,8 @@ class Coordinators:
 
     def beat(self, leaving: bool = False) -> None:
         subject = self._context.config.subjects.coordinator_heartbeat(self._own.coordinator)
-        beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes)
+        is_active = self._context.map is not None
+        beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes, is_active=is_active)
         self._context.add_effect(Publish(subject, beat.encode()))
 
     def on_heartbeat(self, beat: CoordinatorBeat) -> None:

@@ -40,6 +40,7 @@ from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import GroupState, Keyspace, NodeState, Shard, ShardMap, settings_of
 from coordinator import lease
 from coordinator.admin import fields
+from coordinator.admin.backups import AskStore, last_backups
 from coordinator.admin.cut import Cuts
 from coordinator.admin.operations import Operations
 from coordinator.admin.recovery import Recovery
@@ -77,7 +78,10 @@ class _Pending:
 
 
 class Admin:
-    def __init__(self, view: ClusterView, ask: Ask, operations: Operations, max_payload_bytes: int) -> None:
+    def __init__(
+        self, view: ClusterView, ask: Ask, ask_store: AskStore, operations: Operations, max_payload_bytes: int
+    ) -> None:
+        self._ask_store = ask_store
         self._view, self._ask, self._operations = view, ask, operations
         self.max_payload_bytes = max_payload_bytes
         self._cuts = Cuts(view, ask)
@@ -487,6 +491,9 @@ class Admin:
     def _cut(self, _request: admin.AdminRequest, _map: ShardMap) -> Check:
         return self._cuts.request()
 
+    def _backups(self, request: admin.BackupsRequest, map: ShardMap) -> Check:
+        return last_backups(request, map, self._ask_store)
+
     def _upgrade(self, request: admin.UpgradeRequest, map: ShardMap) -> Check:
         if not request.finish:
             return partial(upgrade_status, view=self._view)
@@ -542,6 +549,7 @@ _VERBS = {
     "failovers": _verb(admin.FailoversRequest, Admin._list_failovers),
     "operations": _verb(admin.OperationsRequest, Admin._list_operations),
     "cut": _verb(admin.AdminRequest, Admin._cut),
+    "backups": _verb(admin.BackupsRequest, Admin._backups),
     "upgrade": _verb(admin.UpgradeRequest, Admin._upgrade),
 }
 

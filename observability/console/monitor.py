@@ -18,8 +18,10 @@ from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.core.samples import SamplesReply
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable, UnknownVerb
+from bus_kv.protocol.admin_replies import LastBackups
 from bus_kv.protocol.codec import decode_body, shaped
 from bus_kv.protocol.messages.events import Timeline, failover_event
+from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, decode_coordinator_beat
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.status import ClusterStats, Health
 from bus_kv.runtime.connection import ConnectOptions
@@ -38,7 +40,7 @@ SHOW_S = 2.0
 LINGER_S = 5.0
 COORDINATOR_S = 4.0
 """Each coordinator sends a heartbeat at least once a second."""
-TAKEOVERS_MAX = 50
+COORDINATORS_MAX, TAKEOVERS_MAX = 16, 50
 NEVER_S = 1 << 40
 
 
@@ -89,6 +91,10 @@ class ClusterMonitor:
         self._lacks_takeovers = True
         self.coordinator_due_s = time.monotonic() + COORDINATOR_S
         """After this time without a heartbeat, no coordinator is running."""
+        self.coordinators: dict[str, tuple[CoordinatorBeat, float]] = {}
+        """The last heartbeat of each, with its arrival time."""
+        self.backups: LastBackups | None = None
+        self.backups_due_s = 0.0
 
     async def changes(self) -> AsyncIterator[None]:
         """Yield whenever there is something to show. The monitor works as long as somebody iterates."""
@@ -146,6 +152,7 @@ class ClusterMonitor:
                     continue
                 self._current.set()
                 await self._check_health()
+                await self._check_backups()
                 # Map changes come in bursts, and the replies of a large cluster are costly.
                 size = min(len(self.map.shards) / 1000 + len(ids) / 100, 2)
                 await asyncio.sleep(0.1 + size / 2)
@@ -210,6 +217,15 @@ class ClusterMonitor:
         except (BusKVError, TimeoutError):
             if time.monotonic() > self._health_until_s:  # one failure does not end a recent verdict
                 self.health = None
+
+    async def _check_backups(self) -> None:
+        if self.problem or not self.backups_due_s <= time.monotonic() < self.coordinator_due_s:
+            return
+        self.backups_due_s = time.monotonic() + HEALTH_S
+        with suppress(BusKVError, TimeoutError):  # the last known times stay
+            async with asyncio.timeout(1):
+                self.backups = shaped(await self._db.admin("backups", {}), LastBackups)
+            self.show()
 
     async def _probe(self, id: str) -> None:
         """Ask a node for its new samples, forever. The reply is also its sign of life."""
@@ -285,8 +301,15 @@ class ClusterMonitor:
     def on_map_event(self, _message: Any) -> None:
         self._outdated.set()
 
-    def on_coordinator_event(self, _message: Any) -> None:
+    def on_coordinator_event(self, message: Any) -> None:
         self.coordinator_due_s = time.monotonic() + COORDINATOR_S
+        with suppress(MalformedRequest):
+            beat = decode_coordinator_beat(message.data)
+            self.coordinators.pop(beat.coordinator, None)
+            if not beat.leaving:
+                self.coordinators[beat.coordinator] = beat, time.monotonic()
+            if len(self.coordinators) > COORDINATORS_MAX:
+                del self.coordinators[next(iter(self.coordinators))]
 
     def on_failover_event(self, message: Any) -> None:
         with suppress(BusKVError):

@@ -206,6 +206,7 @@ async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
             backup = Backup(console.db, folder, lambda note: report("running", note))
             await backup.plan()
             taken = described(await backup.take(lambda n: report("running", f"{n:,} rows written")))
+            console.monitor.backups_due_s = 0
             report("done", f"{taken.id}: {taken.kind}, {taken.rows:,} rows")
         except Exception as error:
             report("failed", str(error) or repr(error))

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from typing import Literal, TypedDict
 
 from bus_kv.core.operations import operations_in, progress_in
+from bus_kv.core.samples import NatsPeer
 from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.messages.events import ClusterOperation
 from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode, limits_of
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.status import ClusterStats
 from bus_kv.tools.cli.output import picked
-from observability.console.monitor import ClusterMonitor, Probed, TakeoverShown
+from observability.console.monitor import COORDINATOR_S, ClusterMonitor, Probed, TakeoverShown
 from observability.console.text import escaped
 
 Role = Literal["primary", "backup", "learner"]
+SILENT_SHOWN_S = 600
+"""How long a coordinator that has fallen silent stays on the page. Its successor may have another id."""
 
 
 class ReplicaShown(TypedDict):
@@ -39,12 +43,28 @@ class NodeShown(TypedDict):
     replicas: list[ReplicaShown]
 
 
+class CoordinatorShown(TypedDict):
+    id: str
+    state: Literal["active", "standby", "running", "silent", "unknown"]
+    release: str
+
+
+class NatsShown(NatsPeer):
+    users: list[str]
+    """The nodes that are connected to it, and the console."""
+
+
 class ClusterShown(TypedDict):
     now_ms: int
     root: str
     status: str
     reasons: list[str]
     nodes: list[NodeShown]
+    coordinators: list[CoordinatorShown] | None
+    """None if the console's user may not see them."""
+    nats: list[NatsShown]
+    backups: dict[str, int] | None
+    """Keyspace -> the time of its last completed backup. None until a coordinator has replied."""
     groups: list[dict[str, object]]
     shards: int
     keys: int | None
@@ -97,6 +117,9 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
         "status": status,
         "reasons": reasons,
         "nodes": [*nodes.values()],
+        "coordinators": None if monitor.coordinator_due_s == math.inf else _coordinators(monitor),
+        "nats": _nats_servers(monitor),
+        "backups": monitor.backups.keyspaces if monitor.backups else None,
         "groups": groups,
         "shards": len(map.shards),
         "keys": stats.keys if stats else None,
@@ -127,6 +150,30 @@ def _node(monitor: ClusterMonitor, node: PublicNode) -> NodeShown:
         "trouble": "" if probed.silent_since_s else probed.refusal,
         "replicas": [],
     }
+
+
+def _coordinators(monitor: ClusterMonitor) -> list[CoordinatorShown]:
+    shown = []
+    for id, (beat, heard_s) in sorted(monitor.coordinators.items()):
+        one = CoordinatorShown(id=id, state="running", release=beat.release)
+        if (silent_s := time.monotonic() - heard_s) > COORDINATOR_S:
+            one["state"] = "silent" if monitor.bus.is_connected else "unknown"
+        elif beat.is_active is not None:
+            one["state"] = "active" if beat.is_active else "standby"
+        if silent_s < SILENT_SHOWN_S:
+            shown.append(one)
+    return shown
+
+
+def _nats_servers(monitor: ClusterMonitor) -> list[NatsShown]:
+    """Return the servers that the answering nodes and the console use."""
+    probed = {node.id: monitor.nodes.get(node.id, Probed()) for node in sorted(monitor.map.nodes, key=_by_id)}
+    peers = {id: node.reply.get("nats") for id, node in probed.items() if node.reply and not node.silent_since_s}
+    servers: dict[str, NatsShown] = {}
+    for user, peer in [*peers.items(), ("console", monitor.bus.peer())]:
+        if peer and monitor.bus.is_connected:
+            servers.setdefault(peer["id"], {**peer, "users": []})["users"].append(user)
+    return sorted(servers.values(), key=lambda server: server["name"])
 
 
 def shards_view(map: PublicMap, stats: ClusterStats | None) -> list[dict[str, object]]:

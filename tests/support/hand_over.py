@@ -39,7 +39,7 @@ class Cluster:
         beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
         self.view = ClusterView(beats)
         self.view.settings = replace(self.view.settings, auto_balance=False)
-        self.admin = Admin(self.view, self._count, Operations(), MESSAGE_BYTES)
+        self.admin = Admin(self.view, self._count, lambda *_: None, Operations(), MESSAGE_BYTES)
 
     def _count(self, node: str, _question: Any, then: Any) -> None:
         then(NO_ANSWER if node in self.view.down else KeyCount(self.keys))

@@ -124,6 +124,8 @@ class CoordinatorBeat:
     formats: Formats = FORMATS
     leaving: bool = False
     max_payload: Count = 0
+    is_active: bool | None = None
+    """Release 0.2.0 does not say."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

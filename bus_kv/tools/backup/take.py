@@ -41,7 +41,7 @@ from bus_kv.tools.backup.history import objection, usable_chains
 FILE_BYTES, FILE_ROWS = 32 << 20, 250_000
 """Size of a file before compression. A file is held in memory while it is written or read."""
 RESTARTS_MAX = 3
-CUT_PATIENCE_S = 60.0
+CUT_PATIENCE_S, REPORT_S = 60.0, 10.0
 NEW_CUTS_MAX, NEW_CUT_PAUSE_S = 150, 5.0
 """Cuts that a failover, a move or a restart may spoil. The pauses between them add up to ten minutes."""
 AHEAD_MS_MAX = 60_000
@@ -116,6 +116,12 @@ class Backup:
         manifest = Manifest(id, time_ms, bus_kv.__version__, keyspaces)
         # The files stay if this fails, because the manifest may have been stored all the same.
         await asyncio.to_thread(self._folder.commit, manifest)
+        completed = [(name, Cursor.decode(saved.cursor).identity, time_ms) for name, saved in keyspaces.items()]
+        try:
+            async with asyncio.timeout(REPORT_S):
+                await self._db.admin("backups", {"completed": completed})
+        except (BusKVError, TimeoutError):
+            self._note("the backup is complete, but the console will not show it: no coordinator has stored its time")
         return manifest
 
     async def _take_cut(self) -> None:

@@ -1,4 +1,4 @@
-// The page Cluster: nodes with their replicas, shards, operations in progress, and takeovers.
+// The page Cluster: nodes, coordinators, NATS servers, shards, the last backup, operations, takeovers.
 import { badge, html, link, panel, table } from "./ui.js";
 import { bytes, count, duration, percent, plural, rate, time } from "./ui.js";
 
@@ -7,6 +7,8 @@ export const feeds = () => ({ shards: {} });
 
 const PAGE_SHARDS = 25;
 const CHIPS_CHARS = 24; // what fits on one line of a node
+const OLDER_SHOWN = 3;
+const AGE_UNITS = [[86400, "days"], [3600, "h"], [60, "min"]]; // prettier-ignore
 const TONES = { up: "good", draining: "warn", drained: "idle", unknown: "idle" };
 
 export function render({ cluster, shards = [] }, parameters) {
@@ -35,6 +37,7 @@ export function render({ cluster, shards = [] }, parameters) {
     <div class="split">
       <div class="stack">
         <section class="nodes ${isMany && "many"}" aria-label="Nodes" tabindex="0">${nodes.map((n) => nodeColumn(n, held, isMany))}</section>
+        <div class="tiles">${coordinators(cluster)}${natsServers(cluster)}${lastBackup(cluster)}</div>
         ${shardTable(shards.map(current), parameters)}
         ${keyspaceTable(cluster.limits)}
       </div>
@@ -97,6 +100,47 @@ function keyspaceTable(keyspaces = []) {
   const rest = keyspaces.length - PAGE_SHARDS;
   const more = rest > 0 && html`<p class="foot">and ${count(rest)} more: bus-kv keyspaces list</p>`;
   return panel("Keyspaces", html`${table("Keyspaces", columns, sorted.slice(0, PAGE_SHARDS))}${more}`);
+}
+
+const tile = (title, items, empty) =>
+  panel(title, items.length ? html`<ul class="facts">${items}</ul>` : html`<p class="empty">${empty}</p>`); // prettier-ignore
+
+function coordinators({ coordinators }) {
+  const tones = { active: "good", running: "good", silent: "bad" };
+  const items = (coordinators ?? []).map(({ id, state, release }) =>
+    html`<li><span><b>${id}</b> <span class="dim">${release}</span></span>
+      ${badge(tones[state] ?? "idle", state === "silent" ? "no heartbeat" : state)}</li>`); // prettier-ignore
+  return tile("Coordinators", items, coordinators ? "None heard" : "Not shown to this NATS user");
+}
+
+function natsServers({ nats }) {
+  const items = nats.map(({ name, version, users }) =>
+    html`<li><span><b>${name}</b> <span class="dim">${version}</span></span>
+      <span class="dim" title="${users.join(", ")}">${users.length > 4 ? plural(users.length, "user") : users.join(", ")}</span></li>`); // prettier-ignore
+  for (const { cluster, urls } of new Map(nats.map((n) => [n.cluster, n])).values()) {
+    if (urls.length) items.push(html`<li class="dim">${cluster} announces ${urls.join(", ")}</li>`);
+  }
+  return tile("NATS servers", items, "No connection");
+}
+
+function lastBackup({ backups, keyspaces, now_ms }) {
+  const times = new Map(Object.entries(backups ?? {}));
+  const newest = Math.max(...times.values());
+  if (!times.size) return tile("Last backup", [], backups ? "None recorded" : "Unknown");
+  const age = (ms) => {
+    const s = Math.max(now_ms - ms, 0) / 1000;
+    const [size, unit] = AGE_UNITS.find(([size]) => s >= 2 * size) ?? [1, "s"];
+    return `${count(Math.floor(s / size))} ${unit} ago`;
+  };
+  // A backup of some keyspaces must not pass for one of all.
+  const older = keyspaces.filter((name) => times.get(name) !== newest);
+  older.sort((a, b) => (times.get(a) ?? 0) - (times.get(b) ?? 0));
+  const items = older.slice(0, OLDER_SHOWN).map((name) =>
+    html`<li><span>${name}</span>${badge("warn", times.has(name) ? age(times.get(name)) : "none")}</li>`); // prettier-ignore
+  const more = older.length - items.length;
+  if (more) items.push(html`<li class="dim">and ${plural(more, "keyspace")} more</li>`);
+  const first = html`<li><b>${age(newest)}</b><span class="dim">${time(newest)}</span></li>`;
+  return tile("Last backup", [first, ...items]);
 }
 
 function shardTable(shards, parameters) {

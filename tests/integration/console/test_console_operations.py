@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
@@ -11,6 +12,7 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.protocol.format import FORMAT
 from bus_kv.tools.backup.folder import BackupError, Folder
+from bus_kv.tools.backup.take import Backup
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.console import console_on
 from tests.support.console_http import Http
@@ -197,6 +199,33 @@ async def test_backups_go_to_the_given_folder(cluster: Cluster, web: Http, tmp_p
     assert f"The changes since backup {id}" in await run(web, kind="backup")
     assert "incremental" in (await web.shown("cluster", has_ended))["backup"]["text"]
     assert [*tmp_path.iterdir()] == []
+
+
+async def test_the_last_completed_backup_of_each_keyspace_is_shown(cluster: Cluster, tmp_path: Path) -> None:
+    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+
+        async def back_up(folder: Folder, *keyspaces: str) -> int:
+            backup = Backup(db, folder, pytest.fail)
+            await backup.plan(keyspaces)
+            return (await backup.take(lambda _: None)).time_ms
+
+        await db.create_keyspace("brief", shards=1, policy="hash")
+        whole = await back_up(Folder(str(tmp_path / "all")))
+        part = await back_up(Folder(str(tmp_path / "one")), "single")
+        full_disk = Folder(str(tmp_path / "full"))
+        with patch.object(full_disk, "commit", side_effect=BackupError("full")), pytest.raises(BackupError):
+            await back_up(full_disk)
+        await db.delete_keyspace("brief")
+        await db.create_keyspace("brief", shards=1, policy="hash")
+        assert (await db.admin("backups", {}))["keyspaces"] == {"default": whole, "single": part}
+        await db.delete_keyspace("brief")
+    async with console_on(cluster.url, cluster.root) as url:
+        shown = await Http(url).shown(
+            "cluster", lambda view: view["backups"] and view["coordinators"] and view["nats"][0]["users"][1:]
+        )
+    assert shown["backups"] == {"default": whole, "single": part}
+    assert [(c["id"], c["state"]) for c in shown["coordinators"]] == [("c1", "active")]
+    assert {"console"} < {*shown["nats"][0]["users"]} <= {"console", *NODES}
 
 
 @pytest.mark.slow

@@ -136,7 +136,10 @@ async def test_without_a_coordinator_the_page_says_why_a_dead_primary_stays(
     ):
         await expect(page.locator(".verdict .badge")).to_have_text("healthy")
         primary = await cluster.primary()
+        coordinators = page.locator(".panel", has=page.get_by_role("heading", name="Coordinators"))
+        await expect(coordinators.locator(".badge")).to_have_text("active")
         cluster.kill("c1")
+        await expect(coordinators.locator(".badge")).to_have_text("no heartbeat")
         await expect(page.locator(".verdict")).to_contain_text("no coordinator is running")
         cluster.kill(primary)
         await expect(page.locator(".verdict .badge")).to_have_text("unavailable")
@@ -199,6 +202,9 @@ async def test_a_backup_is_taken_and_reported(page: Page, cluster: Cluster):
     await run(page, "The backup has begun.")
     await expect(page.locator(".list")).to_contain_text("backup done")
     assert await asyncio.to_thread(lambda: [*cluster.folder.glob("backups/**/*.parquet")])
+    await page.get_by_role("link", name="Cluster").click()
+    await expect(page.locator(".tiles")).to_contain_text(" s ago")
+    await page.get_by_role("link", name="Operations").click()
 
 
 async def test_a_failover_runs_and_a_plan_from_before_it_is_refused(page: Page, browser: Browser, cluster: Cluster):

@@ -33,7 +33,7 @@ class Harness:
     def __init__(self) -> None:
         self.view = ClusterView()
         self.ask_node: Any = lambda *_: None
-        self.admin = Admin(self.view, lambda *call: self.ask_node(*call), Operations(), 1 << 20)
+        self.admin = Admin(self.view, lambda *call: self.ask_node(*call), lambda *_: None, Operations(), 1 << 20)
         self.replies: list[Any] = []
 
     def ask(self, verb: str, *, map: ShardMap | None = None, **fields: Any) -> None:

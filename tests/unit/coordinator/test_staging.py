@@ -35,7 +35,7 @@ class Cluster:
         self.view = ClusterView()
         count_none: Any = lambda _node, _request, reply: reply(KeyCount(0))  # noqa: E731
         self.view.settings = replace(self.view.settings, auto_balance=False)
-        self.admin = Admin(self.view, count_none, Operations(), 1 << 20)
+        self.admin = Admin(self.view, count_none, lambda *_: None, Operations(), 1 << 20)
         self.stalled: set[str] = set()
         self.history = [self.map]
         self.logs = {"g1": self.map.ranges_of(self.map.shards.values())}
