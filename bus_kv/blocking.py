@@ -422,6 +422,8 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     delete_many = blocking(KeyspaceHandle.delete_many)
     delete_prefix = blocking(KeyspaceHandle.delete_prefix)
     touch = blocking(KeyspaceHandle.touch)
+    refresh = blocking(KeyspaceHandle.refresh)
+    refresh_many = blocking(KeyspaceHandle.refresh_many)
     incr = blocking(KeyspaceHandle.incr)
     count = blocking(KeyspaceHandle.count)
     sql = blocking(KeyspaceHandle.sql)

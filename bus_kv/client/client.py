@@ -955,7 +955,7 @@ class KeyspaceHandle(HandleBase[V, W]):
     await orders.put("17", Order("tea", 2))
     order = (await orders.get("17")).value
 
-    A handle has every method of `Client` that takes `keyspace=`, without that argument. The `value` of an entry, a
+    A handle has every data method of `Client`, without the argument `keyspace`. The `value` of an entry, a
     change or a past version is decoded when it is first read, and raises ValueMismatch there if it does not fit. So
     a scan or a watch goes on after such a value. The `text` of an entry or a change is the stored JSON.
     """
@@ -969,6 +969,8 @@ class KeyspaceHandle(HandleBase[V, W]):
     delete_many = scoped(Client.delete_many)
     delete_prefix = scoped(Client.delete_prefix)
     touch = scoped(Client.touch)
+    refresh = scoped(Client.refresh)
+    refresh_many = scoped(Client.refresh_many)
     incr = scoped(Client.incr)
     lock = scoped(Client.lock)
     election = scoped(Client.election)

@@ -19,6 +19,8 @@ V = TypeVar("V")
 
 RETRY_S = 1.0
 """Pause after a failure that the watch itself has given up on."""
+CONFIRM_S = 60.0
+"""A mirror that trails its writers by less than this still proves its age."""
 PAUSE_S, PAUSE_S_MAX = 0.005, 0.5
 """Pauses of `sync` while the mirror catches up."""
 
@@ -166,7 +168,7 @@ class Mirror(Mapping[str, V]):
 
     async def _confirm(self) -> None:
         await asyncio.sleep(self._interval_s - self.stale_s)
-        await self.sync()
+        await self.sync(CONFIRM_S)
 
     async def _load(self) -> None:
         """Read all keys beside the present contents, and then replace these in one step."""

@@ -129,10 +129,14 @@ class Cursor:
         return replace(self, segments=sorted([*kept, *segments], key=lambda s: s.start))
 
     def has_reached(self, goal: Cursor) -> bool:
-        """Return whether this cursor is at or after another one of the same keys, for every key."""
+        """Return whether this cursor is at or after another one of the same keys, for every key.
+
+        A range that was created again may have a lower epoch than before, so the map versions are compared too.
+        """
         starts = sorted({s.start for s in [*self.segments, *goal.segments]})
         points = [(point_at(self.segments, start), point_at(goal.segments, start)) for start in starts]
-        return self.identity == goal.identity and all(own and other and own[:2] >= other[:2] for own, other in points)
+        is_behind = any(not own or not other or own[:2] < other[:2] or own[2] < other[2] for own, other in points)
+        return self.identity == goal.identity and not is_behind
 
     def up_to(self, later: Cursor, key: bytes, version: Sequence[int]) -> Cursor:
         """Return the cursor directly after one change of the reply that led from this cursor to `later`.

@@ -275,6 +275,16 @@ async def test_a_mirror_survives_a_failover(nats_url: str, tmp_path: Path) -> No
             assert mirror == {"a": 1}
 
 
+async def test_a_mirror_follows_a_shard_that_moves(db: Client, orders: KeyspaceHandle[Order]) -> None:
+    async with orders.mirror(sync_interval_s=NEVER_S) as mirror:
+        for amount, group in enumerate(["g1", "g2", "g1"]):
+            await db.move_shard((await orders.put("z", TEA)).shard, group)
+            await mirror.sync(DEADLINE_S)
+            await orders.put("z", Order("tea", amount))
+            await mirror.sync(DEADLINE_S)
+            assert mirror == {"z": Order("tea", amount)}
+
+
 # ---- without asyncio ----
 
 

@@ -367,3 +367,14 @@ async def test_a_publisher_needs_the_operator_and_reaches_only_the_users_of_its_
         await cluster.bus.ok("put.orders", key="published.1", value="1")
         assert (await changes.next_msg(DEADLINE_S)).data == b"1"
     await assert_refused(cluster, tenant("of_map"), [], [f"{ROOT}.change.orders.>"])
+
+
+async def test_a_read_only_user_mirrors_its_keyspace(cluster: Cluster) -> None:
+    async with connected(cluster, "shop") as shop, connected(cluster, "re-ports") as reports:
+        async with reports.keyspace("orders", type=int).mirror("mirrored/") as mirror:
+            await shop.keyspace("orders", type=int).update("mirrored/a", lambda _: 1)
+            await mirror.sync(DEADLINE_S)
+            assert mirror == {"mirrored/a": 1}
+        await shop.delete("mirrored/a", **ORDERS)
+        with pytest.raises(Forbidden):
+            await reports.keyspace("default").mirror().__aenter__()
