@@ -7,6 +7,7 @@ docstring. Only the methods that take values are written out here.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import wraps
 from inspect import isawaitable, iscoroutinefunction, signature
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypedDict, Unpack, overload
@@ -110,23 +111,22 @@ class HandleBase(Generic[V, W]):
         Raises Conflict after `timeout_s` seconds of retries. After OutcomeUnknown the update may have been applied.
         """
         name, backoff = as_key(key), Backoff(timeout_s)
-        # The tasks of one client take turns, because only one of their concurrent attempts could succeed.
-        async with self._db.key_locks.hold([(self.name, name)], timeout_s / 2):
-            while True:
+        while True:
+            # The tasks of one client take turns, because only one of their concurrent attempts could succeed.
+            async with self._db.key_locks.hold([(self.name, name)], backoff.left_s):
                 (entry,) = await self._db.get_many([name], consistency="quorum", keyspace=self.name)
                 result = function(self._type.entry(entry).value)
                 stored = self._type.encode(name, await result if isawaitable(result) else result)
                 options = PutOptions(if_version=entry.version, ttl_ms=ttl_ms)
                 options["expires_at"] = entry.expires_at if ttl_ms is None else None
                 try:
-                    await self._db.put(name, stored, keyspace=self.name, **options)
-                except PreconditionFailed:
-                    if not await backoff.wait():
-                        raise Conflict(f"the key kept changing for {timeout_s:g} s; update it again") from None
+                    with suppress(PreconditionFailed):
+                        await self._db.put(name, stored, keyspace=self.name, **options)
+                        return self._type.decode(name, stored)
                 except OutcomeUnknown as error:
                     raise error.advising("read the key to learn whether it was updated") from None
-                else:
-                    return self._type.decode(name, stored)
+            if not await backoff.wait():
+                raise Conflict(f"the key kept changing for {timeout_s:g} s; update it again")
 
     def history(self, key: Text, *, limit: int | None = None) -> AsyncIterator[PastVersion[V]]:
         """Iterate over the retained writes of a key, as `Client.history` does."""
