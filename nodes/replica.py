@@ -139,6 +139,8 @@ class Replica:
             if members < needed:
                 level = "quorum"
                 mark_quorum_only(reply, f"ALL requires {needed} members; the group has {members}")
+        if level == "one" and b.PURGE in request.batch.kinds:
+            level = "quorum"  # reads see only committed purges (E1)
         if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
             # A refusal reveals data, which has to be committed first (R5).
             silent = log.progress.silent_members(log.now_ns) if log.progress else []

@@ -332,6 +332,26 @@ class Client(Administration):
             b.DELETE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id
         )
 
+    async def purge(
+        self,
+        key: Text,
+        *,
+        consistency: str | None = None,
+        if_version: Condition = LEFT_OUT,
+        keyspace: str = "default",
+        request_id: str | None = None,
+    ) -> Receipt:
+        """Delete a key with all its past values, even if it is deleted or expired already. Options are as in `put`.
+
+        From the reply on, no new request at QUORUM or ALL returns the values. So a purge waits for a majority even at
+        ONE. Watchers get a delete, and the history keeps the key and the purge. The receipt always has a version, and
+        `found` says whether the key existed. Files and older backups keep the bytes: see docs/how-to/purge.md.
+        """
+        self._require_kind(b.PURGE)
+        return await self._write(
+            b.PURGE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id
+        )
+
     async def touch(
         self,
         key: Text,
@@ -966,6 +986,7 @@ class KeyspaceHandle(HandleBase[V, W]):
     scan = scoped(Client.scan, typed_scan)
     watch = scoped(Client.watch, typed_watch)
     delete = scoped(Client.delete)
+    purge = scoped(Client.purge)
     delete_many = scoped(Client.delete_many)
     delete_prefix = scoped(Client.delete_prefix)
     touch = scoped(Client.touch)

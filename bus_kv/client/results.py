@@ -143,9 +143,9 @@ class Entry(Generic[Value]):
 class PastVersion(Generic[Value]):
     """One write in a key's history.
 
-    `op` is put, delete, incr, touch or expire. `value` is the value after the write, or None if the key was removed.
-    `time_ms` is the primary's clock in milliseconds since the Unix epoch. `request_id` is "<client>:<number>", or
-    None if no client requested the write.
+    `op` is put, delete, purge, incr, touch or expire. `value` is the value after the write, or None if the key was
+    removed. `time_ms` is the primary's clock in milliseconds since the Unix epoch. `request_id` is "<client>:<number>",
+    or None if no client requested the write.
     """
 
     version: Version

@@ -57,6 +57,8 @@ class Change(Generic[Value]):
     details: dict[str, str | None] | None
     """Set with `details=True`, except for initial values: see docs/reference/requests.md."""
     _reply: _Reply = field(repr=False)
+    purged: bool = False
+    """Whether the delete is a purge: whoever keeps past values of the key should drop them too."""
 
     @property
     def text(self) -> str | None:
@@ -161,7 +163,8 @@ class Watch(Generic[Value]):
         answer = shaped(await self._send(fields), ChangesReply)
         reply = _Reply(self._cursor or answer.start or self._since or answer.cursor, answer.cursor)
         changes: list[Change[Any]] = [
-            Change(c.op, c.key, c.value, c.version, c.time, c.expires_at, c.details, reply) for c in answer.changes
+            Change(c.op, c.key, c.value, c.version, c.time, c.expires_at, c.details, reply, c.purged)
+            for c in answer.changes
         ]
         if self._convert is not None:
             changes = [*map(self._convert, changes)]

@@ -239,6 +239,8 @@ class Mark:
     """Ascending. They cover `ranges`, and the ranges of a hand-over that the last change of ranges gave away."""
     whole_seq: int = 0
     """A state from a snapshot may lack rows until its mark reaches this seq. 0 if the state is complete."""
+    purged: tuple[int, int] = (0, 0)
+    """The version of the newest purge, in this log or in one from which it has gained a part."""
 
 
 def mark_of(fields: Mapping[str, Any]) -> Mark:
@@ -251,6 +253,7 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
         "handed": HandOver(number, giver, taker, Ranges(bounds), epoch),
         "inherited": tuple(map(Inherited._make, fields["inherited"])),
         "origins": tuple([Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]),
+        "purged": tuple(fields.get("purged", (0, 0))),
     }
     known = {name: fields[name] for name in fields if name in Mark.__dataclass_fields__}
     return Mark(**{**known, **typed})
@@ -396,6 +399,14 @@ class HistoryOf(DiskQuery[list[VersionRow]]):
     bytes_max: int
 
 
+@dataclass(slots=True)
+class KeptVersions(DiskQuery[list[tuple[int, int]]]):
+    """Select the versions that the oplog has, and that no purge has removed."""
+
+    group: str
+    versions: list[tuple[int, int]]
+
+
 Details: TypeAlias = tuple[str | None, bool, str | None]
 """(request id, whether it names a transaction, trace id)."""
 ChangeRow: TypeAlias = tuple[int, int, bytes, bytes | None, int, int, int, int | None, Details | None]
@@ -526,6 +537,10 @@ class Export(DiskQuery[ExportChunk]):
     after: tuple[int, int]
     until: tuple[int, int]
     bytes_max: int
+    purged: tuple[int, int] = (0, 0)
+    """`Mark.purged` of the last flush. Rows that were read ahead under another one are read again."""
+    omitted: Sequence[bytes] = ()
+    """The user's keys with a purge that is not flushed."""
 
 
 @dataclass(slots=True)
@@ -570,7 +585,16 @@ class Drop(DiskQuery[None]):
 
 
 PointQuery: TypeAlias = (
-    Lookup | KeysIn | RequestsOf | HistoryOf | SnapshotRead | Export | ClientsOf | SaveRecords | ChangesRead
+    Lookup
+    | KeysIn
+    | RequestsOf
+    | HistoryOf
+    | KeptVersions
+    | SnapshotRead
+    | Export
+    | ClientsOf
+    | SaveRecords
+    | ChangesRead
 )
 ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
 StateWrite: TypeAlias = Flush | Load | Drop

@@ -43,6 +43,8 @@ GET_VERSION = 11
 reads agree, the key did not change between them."""
 REFRESH = 12
 """Extends the TTL of the version in its condition. It makes no version, so it takes no seq and has no history."""
+PURGE = 13
+"""A delete that also removes the key's history. It is applied even if the key is absent."""
 
 KIND_NAMES = {
     GET: "get",
@@ -56,13 +58,14 @@ KIND_NAMES = {
     TXN_STEP: "lock",
     GET_VERSION: "get_version",
     REFRESH: "refresh",
+    PURGE: "purge",
 }
 KIND_NAMES |= {kind: command.name for kind, command in COMMANDS.items()}
 KINDS = {name: kind for kind, name in KIND_NAMES.items()}
-_CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH, *COMMANDS])
+_CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH, PURGE, *COMMANDS])
 """Kinds that a client may send."""
-_NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH])
-_GATHERED_KINDS = bytes([PUT, DELETE, REFRESH, *COMMANDS])
+_NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH, PURGE])
+_GATHERED_KINDS = bytes([PUT, DELETE, REFRESH, PURGE, *COMMANDS])
 """Kinds in a batch with a column of clients."""
 _READS = bytes([GET, GET_VERSION])
 _NO_WRITES = bytes([*_READS, CHECK, DECIDE])
@@ -77,12 +80,16 @@ UNDONE: another operation of the atomic batch was refused."""
 OVER_QUOTA = 16
 """Also only in the log: a quota has refused the operation, or its atomic batch."""
 REFRESHED = 10
+PURGED_ABSENT = 11
+"""The outcome of a purge that found no record. One that found a record is DELETED."""
 
-APPLIED = (CREATED, REPLACED, DELETED)
-"""Outcomes that change a key and use a seq."""
+APPLIED = (CREATED, REPLACED, DELETED, PURGED_ABSENT)
+"""Outcomes that change a key or its history, and use a seq."""
+REMOVED = (DELETED, PURGED_ABSENT)
+"""Those after which the key is absent."""
 WAS_FOUND = bytes([outcome in (FOUND, REPLACED, DELETED, REFRESHED) for outcome in range(256)])
 """Translation table: outcome -> whether the key existed."""
-OUTCOME_NAMES = {CREATED: "created", REPLACED: "replaced", DELETED: "deleted"}
+OUTCOME_NAMES = {CREATED: "created", REPLACED: "replaced", DELETED: "deleted", PURGED_ABSENT: "absent"}
 
 Version: TypeAlias = tuple[int, int]
 """(epoch, seq) of the write that produced a value."""
@@ -385,6 +392,7 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
         raise MalformedRequest("consistency must be one, quorum or all")
     if type(batch.atomic) is not bool:
         raise MalformedRequest("atomic must be true or false")
+    check_purges(batch)
     names = batch.keyspaces
     if names != () and (type(names) is not list or len(names) != count or {*map(type, names)} != {str}):
         raise MalformedRequest("keyspaces do not match keys")
@@ -397,7 +405,7 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
         _check_sparse(batch, count)
 
 
-_FIRST_FORMATS = {REFRESH: 2}
+_FIRST_FORMATS = {REFRESH: 2, PURGE: 2}
 """The kinds of operation that a log of format 1 must not have."""
 
 
@@ -406,6 +414,12 @@ def require_kinds(format: int, kinds: bytes) -> None:
     for kind, needed in _FIRST_FORMATS.items():
         if kind in kinds:
             require_format(format, needed, KIND_NAMES[kind])
+
+
+def check_purges(batch: Batch) -> None:
+    """Refuse a purge in a transaction: a participant would apply it after the reply (E1). Raises MalformedRequest."""
+    if PURGE in batch.kinds and (batch.atomic or TXN_STEP in batch.kinds):
+        raise MalformedRequest("a purge cannot be part of a transaction or an atomic batch; delete there, then purge")
 
 
 def may_share(kinds: bytes) -> bool:
@@ -440,9 +454,9 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
         _check_sparse(batch, count)
 
 
-_WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, REFRESH, *[PUT] * 243])
+_WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, REFRESH, DELETE, *[PUT] * 242])
 """Translation table: kind -> its effect if applied, which is PUT, DELETE, REFRESH, or GET for none."""
-_WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 6, REFRESH, *[GET] * 245])
+_WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 6, REFRESH, DELETE, *[GET] * 244])
 """Translation table: outcome -> its effect, in the terms of `_WRITES`."""
 
 
@@ -482,7 +496,7 @@ def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
         check_values(batch.values, value_bytes_max)  # type: ignore[arg-type]
         return
     for kind, value in zip(kinds, batch.values, strict=True):
-        has_value = kind == PUT or (kind > DELETE_PREFIX and value is not None)
+        has_value = kind == PUT or (kind > DELETE_PREFIX and kind != PURGE and value is not None)
         if type(value) is not (bytes if has_value else type(None)):
             raise MalformedRequest("only puts have values")
     check_values([v for v in batch.values if v is not None], value_bytes_max)

@@ -7,7 +7,17 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.batch import APPLIED, REFRESHED, TXN_STEP, Batch, check_logged, decode_batch, expiries_ms
+from bus_kv.protocol.batch import (
+    APPLIED,
+    PURGE,
+    REFRESHED,
+    TXN_STEP,
+    Batch,
+    Version,
+    check_logged,
+    decode_batch,
+    expiries_ms,
+)
 from bus_kv.protocol.codec import Difference, TraceContext, shaped
 from bus_kv.protocol.commands import RETURNS_VALUE
 from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
@@ -74,6 +84,14 @@ def follow_refreshes(extended: dict[bytes, int], logged: LoggedBatch) -> None:
             extended.pop(key, None)
         elif outcome == REFRESHED and at_ms and at_ms > extended.get(key, 0):
             extended[key] = at_ms
+
+
+def purges_in(logged: LoggedBatch) -> list[tuple[bytes, Version]]:
+    """Return the key and the version of each applied purge."""
+    batch, applied = logged.batch, [i for i, outcome in enumerate(logged.outcomes) if outcome in APPLIED]
+    return [
+        (batch.keys[i], (logged.epoch, seq)) for seq, i in enumerate(applied, logged.first) if batch.kinds[i] == PURGE
+    ]
 
 
 class _Header(NamedTuple):

@@ -328,6 +328,7 @@ VERBS = {
     "get": Verb(KeyFields, "operation"),
     "put": Verb(PutFields, "operation", "write"),
     "delete": Verb(WriteFields, "operation", "write"),
+    "purge": Verb(WriteFields, "operation", "write"),
     "touch": Verb(TouchFields, "operation", "write"),
     "refresh": Verb(RefreshFields, "operation", "write"),
     "incr": Verb(IncrFields, "operation", "write"),
@@ -378,6 +379,7 @@ def parse_request(verb: str, body: dict[str, object], sizes: Sizes) -> r.Request
         b.check_values([value for value in request.batch.values if value is not None], sizes.value)
         if request.batch.atomic and b.REFRESH in request.batch.kinds:
             raise MalformedRequest(b.REFRESH_IS_ALONE)
+        b.check_purges(request.batch)
         if len(request.batch) > sizes.operations:
             raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
     return request

@@ -116,12 +116,13 @@ func (e *Entry) Created() (created time.Time) {
 type Info struct {
 	Op, Shard, Node, Consistency string
 	RequestID                    string `cbor:"request_id"`
+	Purged                       bool   // of a watched delete
 	Read                         map[string]int64
 	Details                      map[string]any
 }
 
 var operations = map[string]jetstream.KeyValueOp{
-	"delete": jetstream.KeyValueDelete, "expire": jetstream.KeyValuePurge}
+	"delete": jetstream.KeyValueDelete, "expire": jetstream.KeyValuePurge, "purge": jetstream.KeyValuePurge}
 
 // Option holds request fields of docs/reference/requests.md. A call refuses fields that do not apply to it.
 type Option map[string]any
@@ -146,7 +147,7 @@ func ResumeFrom(cursor string) Option { return Option{"cursor": cursor} }
 
 // Op is an operation for Batch or Txn.
 type Op struct {
-	Verb, Key string // the verb is "get", "put", "delete", "incr" or "touch"
+	Verb, Key string // the verb is "get", "put", "delete", "purge", "incr" or "touch"
 	Value     []byte // of a put
 	Option    Option // such as KeyTTL(time.Minute), LastRevision(revision) or Option{"by": 2}
 }
@@ -179,6 +180,11 @@ func (kv *KeyValue) Update(ctx context.Context, key string, value []byte, rev Re
 // Delete removes a key. An absent key is not an error.
 func (kv *KeyValue) Delete(ctx context.Context, key string, opts ...Option) error {
 	return kv.do(ctx, Op{"delete", key, nil, merge(opts...)}).err()
+}
+
+// Purge removes a key with its past values, even if it is absent.
+func (kv *KeyValue) Purge(ctx context.Context, key string, opts ...Option) error {
+	return kv.do(ctx, Op{"purge", key, nil, merge(opts...)}).err()
 }
 
 // Incr adds to a decimal integer and returns the sum. An absent key counts as 0. If the sum exceeds

@@ -22,7 +22,7 @@ export type KvOptions = {
   batching?: boolean;
 };
 export type Op = WriteOptions & { key: Payload } & (
-    | { op: "get" | "delete" | "touch" }
+    | { op: "get" | "delete" | "purge" | "touch" }
     | { op: "put"; value: Payload }
     | { op: "incr"; by?: number | bigint }
   );
@@ -49,7 +49,7 @@ type Lane = { open?: Message; newest?: Promise<unknown> };
 const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL", "SUM_TOO_LARGE"];
 const INVALID = ["MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"];
 const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CONFLICT", "QUOTA_EXCEEDED"];
-const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE" };
+const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE", purge: "PURGE" };
 const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 
 /** A failure with a code of docs/reference/errors.md. `definite` means that nothing was or will be written. */
@@ -71,8 +71,8 @@ export class KvError extends Error {
 }
 
 /**
- * A value or a change. An expiry is a PURGE. `expiresAt` is in ms since 1970. Only a change or a
- * past version has `created`. `info` has the other fields of the reply, such as `shard`.
+ * A value or a change. An expiry is a PURGE too. `expiresAt` is in ms since 1970. Only a change or
+ * a past version has `created`. `info` has the other fields of the reply, such as `shard`.
  */
 export type KvEntry = ReturnType<typeof entryOf>;
 /** `isUpdate` is true from the last initial value on. */
@@ -139,6 +139,11 @@ export class KV {
   /** Removes a key, and returns whether it existed. */
   async delete(key: Payload, opts?: WriteOptions & CallOptions): Promise<boolean> {
     return (await this.#do({ ...opts, op: "delete", key }, opts)).found;
+  }
+
+  /** Removes a key with its past values, even if it is absent. Returns whether it existed. */
+  async purge(key: Payload, opts?: WriteOptions & CallOptions): Promise<boolean> {
+    return (await this.#do({ ...opts, op: "purge", key }, opts)).found;
   }
 
   /**

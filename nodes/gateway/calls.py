@@ -87,7 +87,7 @@ def decode_calls(
         if absent.keys() & columns.conditions.keys():
             raise MalformedRequest("a put has two conditions")
         columns.conditions |= absent
-    if kind != b.DELETE and any(map(_ttl_ms, calls)):
+    if kind not in (b.DELETE, b.PURGE) and any(map(_ttl_ms, calls)):
         columns.ttls_ms = {i: ttl_ms for i, ttl_ms in enumerate(map(_ttl_ms, calls)) if ttl_ms}
     return columns, [*map(_level, calls)], codecs
 

@@ -15,6 +15,7 @@ from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.watch import BEGINNING, Point, Read, Segment, cut, joined, point_at, watched_tokens
 from nodes.kv.ownership import outside
+from nodes.kv.purges import without_purged
 from nodes.kv.recent import Keys
 from nodes.kv.store import Store
 
@@ -76,7 +77,7 @@ class Changes:
 
     def _read_disk(self, read: Read, segments: list[Segment], after: Version) -> None:
         store, mark, losses = self._store, self._store.flusher.end, self._store.ranges.losses
-        flushed = store.flusher.mark
+        flushed, unflushed_purges = store.flusher.mark, store.purges.applied
 
         def on_flushed() -> None:
             for respond in self._waiting.pop(read):
@@ -92,7 +93,7 @@ class Changes:
                 forgotten, rows = page
                 reached = rows[-1][:2] if query.goes_on(rows) else query.last
                 missing = _missing(read, segments, mark, forgotten)
-                result = missing or _reply(store, read, segments, rows, reached)
+                result = missing or _reply(store, read, segments, without_purged(rows, unflushed_purges), reached)
             for respond in self._waiting.pop(read):
                 respond(result)
 
@@ -138,15 +139,18 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Chang
 
 def _reply(
     store: Store, read: Read, segments: list[Segment], rows: Iterable[ChangeRow], reached: Version
-) -> KeyChanges:
+) -> KeyChanges | BusKVError:
     """Build a reply from the rows up to `reached`, or from as many as fit. Skip those that were delivered (W1)."""
     mark, room = store.flusher.end, store.sizes.page
     changes: list[KeyChange] = []
+    rows, logged_purges = without_purged(rows, store.purges.applied), store.purges.logged
     for epoch, seq, token, value, kind, outcome, time_ms, expires_at, details in rows:
         point = point_at(segments, token)
         if point is None or (epoch, seq) <= point[:2]:
             continue
-        is_put = outcome != b.DELETED
+        is_put = outcome not in b.REMOVED
+        if is_put and token in logged_purges and logged_purges[token] > (mark.epoch, mark.last):
+            return store.unavailable("only the primary knows whether a purge is committed")
         has_value = is_put and not read.keys_only
         room -= len(token) + CHANGE_BYTES + DETAILS_BYTES * read.details + has_value * len(value or b"")
         if changes and (len(changes) == read.limit or room < 0):
@@ -159,6 +163,7 @@ def _reply(
             version=(epoch, seq),
             time=time_ms,
             expires_at=expires_at if is_put else None,
+            purged=kind == b.PURGE,
         )
         if details is not None:
             request_id, is_txn, trace_id = details

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bus_kv.core.machine import Span
 from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown
-from bus_kv.protocol.batch import APPLIED, REFRESHED, Batch, BatchReply
+from bus_kv.protocol.batch import APPLIED, REFRESHED, Batch, BatchReply, Version
 from bus_kv.protocol.codec import Codec
 from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.requests import ShardRequest
@@ -77,6 +77,8 @@ class Request(Struct):
     """For a page: the `Point` at which it was read. A watch continues from there."""
     is_read_again: bool = False
     """Whether the read has already waited for log time to pass the expiry of a record."""
+    unpurged: dict[Version, bool] | None = None
+    """Once the disk was asked: whether each doubtful stored result may be returned (`Purges.doubtful`)."""
     is_answered: bool = False
 
     @classmethod

@@ -14,7 +14,7 @@ from bus_kv.core.disk import Export, ExportChunk, Failed, HistoryOf, Unread, Ver
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
-from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges
+from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.replies import CountPage, ExportPage, HistoryItem, HistoryPage, ScanItem, ScanPage
 from bus_kv.protocol.requests import HistoryRequest, ScanRequest
 from nodes.kv.index import Head, Leaf
@@ -142,13 +142,18 @@ class PageReader:
             respond({"rows": chunk.rows, "after": chunk.after, "next": None})
 
         ranges = Ranges.of([(request.start, request.end or ALL_TOKENS[1])])
-        query = Export(store.group, ranges, after, until, store.sizes.page)
+
+        def read() -> None:
+            omitted = [key_in(key) for key, at in store.purges.applied.items() if at > until and ranges.has(key)]
+            query = Export(store.group, ranges, after, until, store.sizes.page, store.flusher.mark.purged, omitted)
+            store.query_disk(query, on_chunk)
+
         if not ranges:
             on_chunk(ExportChunk(b"", None))
         elif (store.flusher.mark.epoch, store.flusher.mark.last) >= until:
-            store.query_disk(query, on_chunk)
+            read()
         else:
-            store.flusher.barrier(lambda: store.query_disk(query, on_chunk))
+            store.flusher.barrier(read)
 
     def history(self, request: HistoryRequest, respond: Callable[[HistoryPage | BusKVError], None]) -> None:
         """Reply with a key's versions, newest first."""

@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Clients, Ended, Failed, Flush, Flushed, Mark, QueryDisk, Unread
+from bus_kv.core.disk import Clients, Ended, Failed, Flush, Flushed, KeptVersions, Mark, QueryDisk, Unread
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import Knobs
@@ -42,7 +42,7 @@ from bus_kv.protocol.logged import (
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange, checked_change, token_range
 from nodes.kv import write
-from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
+from nodes.kv.dedup import DedupWindow, DiskRuns, FirstResult, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.imports import Imports, import_record, read_import
 from nodes.kv.indexer import Indexer
@@ -57,6 +57,7 @@ from nodes.kv.ownership import (
     outside,
     part_gained_by,
 )
+from nodes.kv.purges import Purges
 from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
 from nodes.kv.refresh import ExpiriesAtCuts
@@ -178,6 +179,7 @@ class Store:
         self.key_sample = KeySample()
         self.recent = Recent(knobs.watch_buffer_bytes)
         self.at_cuts = ExpiriesAtCuts(self.table, clock)
+        self.purges = Purges(mark.purged)
         self._imports = Imports(self.table, self.ranges, self.recent)
         self._origins = mark.origins
         self.operations = self.cache_misses = 0
@@ -290,10 +292,17 @@ class Store:
         if cold:
             self._load_records(_Parked(request, on_reply, batch, len(raw), disk), records, cold)
             return
+        seen = self._dedup.seen(batch, disk)
+        if seen and (doubtful := self.purges.doubtful(seen, records)):
+            if request.unpurged is None:
+                self._load_kept(_Parked(request, on_reply, batch, len(raw), disk), doubtful)
+                return
+            seen |= {i: _without_value(seen[i]) for i, v in doubtful.items() if not request.unpurged.get(v, True)}
         self.operations += len(records)
         self.key_sample.add(batch.keys)
         records = self._expire_before(batch.keys, records)
-        evaluation = self._evaluate(batch, records, disk)
+        assert disk is None or disk.flushes == self.table.flushes, "F3: no flush since the read"
+        evaluation = self._evaluate(batch, records, seen)
         is_new = evaluation.outcomes.count(b.REPEATED) < len(records)
         if is_new:
             self.append(batch, raw, evaluation, request.trace)
@@ -301,10 +310,8 @@ class Store:
             evaluation.reply.cut(len(request.batch))
         on_reply(evaluation.reply, is_new)
 
-    def _evaluate(self, batch: Batch, records: list[Known | None], disk: DiskRuns | None) -> Evaluation:
+    def _evaluate(self, batch: Batch, records: list[Known | None], seen: dict[int, FirstResult | None]) -> Evaluation:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""
-        assert disk is None or disk.flushes == self.table.flushes, "F3: no flush since the read"
-        seen = self._dedup.seen(batch, disk)
         epoch, first, limits = self.log.epoch, self.log.last[1] + 1, self.limits
         only_puts = batch.kinds.count(b.PUT) == len(records)
         is_plain = only_puts and not (seen or self.locks or batch.conditions or self.is_full)
@@ -410,6 +417,8 @@ class Store:
         content = _decode_record(record, epoch, first, time_ms)
         if record.kind == WRITE and content.trace:
             self._trace("replicate", content.trace)
+        if record.kind == WRITE and b.PURGE in content.batch.kinds:
+            self.purges.note(content)
         return content
 
     # ---- step 3: apply, or roll back ----
@@ -462,6 +471,7 @@ class Store:
             handed=ranges.handed,
             inherited=self.inherited,
             origins=self._origins,
+            purged=self.purges.newest,
         )
         self.flusher.add(committed, self._clock())
         if self.at_cuts.awaited:
@@ -479,6 +489,8 @@ class Store:
                 self._remember(logged)
             if b.TXN_STEP in logged.batch.kinds:
                 self.locks.commit(logged, self.log.uncommitted_ns)
+            if b.PURGE in logged.batch.kinds:
+                self.purges.apply(logged)
             deleted = logged.outcomes.count(b.DELETED)
             if deleted:
                 self._last_delete = entry.epoch, entry.last
@@ -520,6 +532,9 @@ class Store:
             self._trimmed_at = now
             self._dedup.evict_flushed(self.flusher.mark.last)
             self._dedup.forget_idle(self._time_ms)
+            if self.purges.applied or self.purges.logged:
+                flushed = self.flusher.mark.epoch, self.flusher.mark.last
+                self.purges.forget(flushed, self.recent.after if self.recent.until_ns else flushed)
 
     def next_deadline_ns(self) -> int:
         parked_ns = min(map(_deadline_of, self._parked), default=NEVER_NS)
@@ -573,6 +588,20 @@ class Store:
         if self._try_park(parked):
             resume, unlisted = partial(self._resume, parked), self._dedup.unlisted(parked.batch)
             self.loader.load_requests(parked.batch, unlisted, resume, lambda: parked in self._parked)
+
+    def _load_kept(self, parked: _Parked, doubtful: dict[int, b.Version]) -> None:
+        """Park a repeat until the oplog has shown which of these first results are not purged."""
+        request, query = parked.request, KeptVersions(self.group, [*doubtful.values()])
+
+        def on_kept(kept: list[b.Version] | Failed) -> None:
+            if not isinstance(kept, Failed):
+                request.unpurged = dict.fromkeys(query.versions, False) | dict.fromkeys(kept, True)
+            self._resume(parked, kept.reason if isinstance(kept, Failed) else None)
+
+        if request.is_impatient:
+            self._refuse_cold(request, [*doubtful])
+        elif self._try_park(parked):
+            self.flusher.barrier(lambda: self.query_disk(query, on_kept))
 
     def _try_park(self, parked: _Parked) -> bool:
         """Let the request wait, or refuse it if too many bytes are waiting."""
@@ -698,6 +727,7 @@ class Store:
         if part is not None:
             self.table.take(change.gain)
             self._set_back = (*self._set_back, *inherited_expirations(part))
+            self.purges.newest = max(self.purges.newest, part.purged)
             self.inherited = inherited_epochs(part, self.inherited, entry.last)
             self._last_delete = entry.epoch, entry.last
         if committed.lost:
@@ -721,6 +751,10 @@ class Store:
             self._parts[flush.mark.handed.part] = flushed.part
         else:
             self._dedup.add_stored(flushed.clients, self._time_ms)
+
+
+def _without_value(first: FirstResult | None) -> FirstResult | None:
+    return first and FirstResult(first.run._replace(returned={}), first.at)
 
 
 def _decode_record(record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:

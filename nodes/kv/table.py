@@ -17,7 +17,7 @@ from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
 from bus_kv.core.disk import HEAD, NEVER_MS, Ended, Mark, Record, Unread
-from bus_kv.protocol.batch import CREATED, DELETED, Version
+from bus_kv.protocol.batch import CREATED, DELETED, REMOVED, Version
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
@@ -322,7 +322,7 @@ class Table:
             key
             for logged in later
             for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True)
-            if outcome == DELETED
+            if outcome in REMOVED
         }
         deleted_again &= deleted
         for key, record in records.items():

@@ -27,7 +27,7 @@ from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Command, Content
-from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.logged import LoggedBatch, applied_count
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
@@ -184,11 +184,11 @@ class Evaluator:
         record = self._latest(key)
         if not self._check_condition(i, record):
             return
-        if self._is_full and record is None and kind not in (b.DELETE, TOUCH):
+        if self._is_full and record is None and kind not in (b.DELETE, b.PURGE, TOUCH):
             self._refuse_new_key(i)
             return
         try:
-            is_written = kind == b.PUT or (
+            is_written = kind in (b.PUT, b.PURGE) or (
                 record is not None if kind == b.DELETE else self._execute(i, COMMANDS[kind], record)
             )
         except PreconditionFailed as refusal:
@@ -205,8 +205,8 @@ class Evaluator:
         self.seq += 1
         if self._refreshed:
             self._refreshed.pop(key, None)
-        if kind == b.DELETE:
-            self.writes[key], outcome = None, b.DELETED
+        if kind in (b.DELETE, b.PURGE):
+            self.writes[key], outcome = None, b.PURGED_ABSENT if record is None else b.DELETED
         else:
             self.writes[key] = _put_record(self.batch, i, self.epoch, self.seq, self.time_ms)
             outcome = b.CREATED if record is None else b.REPLACED
@@ -408,6 +408,9 @@ class Evaluator:
         elif first.outcome == b.OVER_QUOTA:
             message = "the keyspace was above its quota the first time; make room, and use a new request_id"
             self._fail([i], QuotaExceeded(message))
+        elif first.outcome in b.APPLIED and batch.kinds[i] in RETURNS_VALUE and first.returned is None:
+            message = "the request was applied, but its result may have been purged since; read the key"
+            self._fail([i], OutcomeUnknown(message, retriable=False))
         elif first.outcome in b.APPLIED:
             self._set_result(i, first.version, first.outcome)
             if first.returned is not None:
@@ -543,13 +546,13 @@ def logged_writes(*batches: LoggedBatch) -> Writes:
     for logged in batches:
         batch, seq = logged.batch, logged.first
         puts = logged.outcomes.count(b.CREATED) + logged.outcomes.count(b.REPLACED)
-        if not (puts or b.DELETED in logged.outcomes):
+        if not (puts or applied_count(logged.outcomes)):
             continue
         if puts == len(batch.keys):
             writes |= _plain_writes(batch, logged.epoch, seq, logged.time_ms)
             continue
         for i, outcome in enumerate(logged.outcomes):
-            if outcome == b.DELETED:
+            if outcome in b.REMOVED:
                 writes[batch.keys[i]] = None
             elif outcome in b.APPLIED:
                 writes[batch.keys[i]] = _put_record(batch, i, logged.epoch, seq, logged.time_ms)

@@ -87,10 +87,11 @@ CREATE TABLE state.pieces (
     piece BLOB USING COMPRESSION UNCOMPRESSED
 );
 CREATE TABLE state.key_lots (key_hash UINTEGER USING COMPRESSION BITPACKING, lot BIGINT USING COMPRESSION BITPACKING);
+CREATE TABLE state.purges (space INTEGER, key BLOB, epoch BIGINT, seq BIGINT, is_in_pass BOOLEAN);
 INSERT INTO state.meta VALUES ('listed_lot', '0');
 """
-"""What format 2 adds: see conversion.py, values.py and history.py in state/. Records are not compressed, because a
-lookup would cost nine times as much."""
+"""What format 2 adds: see conversion.py, values.py, history.py and purges.py in state/. Records are not compressed,
+because a lookup would cost nine times as much."""
 
 REQUEST_KEY = ("epoch", "first_seq", "client", "first")
 """Identifies a row of `requests`. Operations in a column of clients share a seq if they changed nothing."""

@@ -256,7 +256,7 @@ class _KeyHistory:
             return ""
         if not _meets_condition(write, before):
             return "was applied against its condition"
-        if value is None and before.value is None:
+        if value is None and before.value is None and not write.is_purge:
             return "changed an absent key"
         return "" if write.found in (None, before.value is not None) else "reports a wrong `found`"
 

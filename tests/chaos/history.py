@@ -68,6 +68,8 @@ class Call:
     """(epoch, seq, age_ms) of the replica that served a get at ONE."""
     number: int | None = None
     """Number in the request_id, if the caller chose one."""
+    is_purge: bool = False
+    """Whether a delete is a purge, which is applied even to an absent key."""
     is_atomic: bool = False
     is_remote: bool = False
     """Whether this is a committed put outside its transaction's home group. Only the log has its version."""

@@ -108,6 +108,8 @@ func execute(c call) (result fields, err error) {
 		revision, err = kv.Update(ctx, key, value, expected, c.option())
 	case "delete":
 		err = kv.Delete(ctx, key, c.option())
+	case "purge":
+		err = kv.Purge(ctx, key, c.option())
 	case "touch":
 		revision, err = kv.Touch(ctx, key, c.option())
 	case "incr":

@@ -71,7 +71,8 @@ async function execute(c) {
     case "update":
       return { revision: await kv.update(key, value, c.revision, { ttl, signal }) };
     case "delete":
-      return (await kv.delete(key, opts), {});
+    case "purge":
+      return (await kv[c.call](key, opts), {});
     case "incr": {
       const sum = await kv.incr(key, c.by, opts);
       return { sum: Number(sum), digits: String(sum) };

@@ -84,7 +84,7 @@ class Runner:
                 await db.close()
             case "together":
                 return {"results": await asyncio.gather(*map(self.answer, call["calls"]))}
-            case "get" | "put" | "delete":
+            case "get" | "put" | "delete" | "purge":
                 return shown(await getattr(db, call["call"])(**given))
             case "create" | "update":
                 return shown(await db.put(**{"if_version": None, **given}))

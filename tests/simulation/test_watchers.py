@@ -67,6 +67,11 @@ def buffer_across_a_gain(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def purged_values_are_told(patch: pytest.MonkeyPatch) -> None:
+    """The buffer and the disk return the writes before a purge."""
+    patch.setattr(changes, "without_purged", lambda rows, _purges: rows)
+
+
 def gain_skips_the_giver(patch: pytest.MonkeyPatch) -> None:
     """A cursor continues at the gain although it has not reached the loss."""
 
@@ -120,8 +125,9 @@ def refused_write_is_told(patch: pytest.MonkeyPatch) -> None:
         recreation_is_not_noticed,
         waiter_overlooks_a_change,
         refused_write_is_told,
+        purged_values_are_told,
     ],
 )
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    expect_violation(plant, r"watcher \d+ .*: W\d", has_watchers=True)
+    expect_violation(plant, r"watcher \d+ .*: [WE]\d", has_watchers=True)

@@ -38,7 +38,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.format import FORMAT
-from bus_kv.protocol.logged import LoggedBatch, seqs_taken
+from bus_kv.protocol.logged import LoggedBatch, purges_in, seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
 from nodes.storage.state.file import STATE_NAME, _create
@@ -294,7 +294,8 @@ class Writer:
         self.on_disk.kv = {key: record for key, record in kv.items() if record is not None}
         self.on_disk.requests += [row for item in logged for row in _requests(item)]
         data_bytes = sum(len(key[PREFIX_BYTES:]) + len(record[0]) for key, record in self.on_disk.kv.items())
-        mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges)
+        purged = max([self.on_disk.mark.purged, *[version for item in logged for _, version in purges_in(item)]])
+        mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges, purged=purged)
         self.on_disk.mark = mark
         self._tickets += 1
         return Flush(self.group, written, logged, mark, ticket=self._tickets)
@@ -324,7 +325,7 @@ def _outcomes(batch: Batch, kv: dict[bytes, Any]) -> bytes:
             outcomes.append(b.REPLACED if key in present else b.CREATED)
             present.add(key)
         else:
-            outcomes.append(b.DELETED if key in present else b.ABSENT)
+            outcomes.append(b.DELETED if key in present else b.PURGED_ABSENT if kind == b.PURGE else b.ABSENT)
             present.discard(key)
     return bytes(outcomes)
 

@@ -35,6 +35,7 @@ class WireMark(Struct):
     inherited: list[tuple[Count, Count, Count, bool, Count]]
     origins: list[tuple[bytes, bytes, Count, Position, Position]]
     whole_seq: Count
+    purged: Position = (0, 0)
 
 
 class SnapshotChunk(Message, tag="chunk"):

@@ -22,6 +22,8 @@ class KeyChange(Struct, kw_only=True, omit_defaults=True, gc=False):
     """Log time of the write. A value from the first pages of a watch has none."""
     expires_at: Count | None = None
     details: dict[str, str | None] | None = None
+    purged: bool = False
+    """Whether the delete is a purge."""
 
 
 class ChangesReply(Struct, kw_only=True, omit_defaults=True, rename={"start": "from"}):

@@ -59,6 +59,8 @@ def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
         for at, (key, op, epoch, seq) in reversed([*enumerate(zip(*columns, strict=True))]):
             if (newer := later.get(key)) is None and op == "put":
                 current.append(at)
+            elif newer is not None and op == "purge":
+                continue  # it lies after the cut of its backup, so the next backup has it again
             elif newer is not None and newer <= (epoch, seq):
                 raise Damaged(f"{folder.name}/{file.path}: versions of {key!r} do not rise")
             later[key] = epoch, seq

@@ -6,14 +6,14 @@ import asyncio
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import bus_kv
 from bus_kv.client.client import Client
-from bus_kv.client.watch import Change
+from bus_kv.client.watch import Change, Watch
 from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, PreconditionFailed, UnknownVerb
 from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.admin_replies import TakenCut
@@ -41,6 +41,8 @@ from bus_kv.tools.backup.history import objection, usable_chains
 FILE_BYTES, FILE_ROWS = 32 << 20, 250_000
 """Size of a file before compression. A file is held in memory while it is written or read."""
 RESTARTS_MAX = 3
+PURGE_CUTS_MAX = 3
+"""New cuts that a run takes because of the purges in one keyspace."""
 CUT_PATIENCE_S, REPORT_S = 60.0, 10.0
 NEW_CUTS_MAX, NEW_CUT_PAUSE_S = 150, 5.0
 """Cuts that a failover, a move or a restart may spoil. The pauses between them add up to ten minutes."""
@@ -59,6 +61,9 @@ class _KeyspaceProgress:
     recovered: int
     """The epoch of the cluster's last forced recovery when the stream began."""
     is_scanned: bool = False
+    purge_cuts: int = 0
+    wants_cut: bool = False
+    """Whether a purge after `cursor` may have removed changes before they were read."""
     tables: list[Any] = field(default_factory=list)
     rows: int = 0
     size: int = 0
@@ -176,7 +181,7 @@ class Backup:
                     ) from None
                 self._note(f"the backup of keyspace {name} begins again, in full: {reason}")
                 await self._discard(name)
-        return not unscanned and len(self._streams) == len(streams)
+        return not unscanned and len(self._streams) == len(streams) and not any(s.wants_cut for s in streams)
 
     async def _scan(self, stream: _KeyspaceProgress) -> None:
         async with aclosing(export(self._db, stream.keyspace, Cursor.decode(stream.cursor))) as tables:
@@ -209,7 +214,7 @@ class Backup:
 
     async def _read_changes(self, stream: _KeyspaceProgress) -> None:
         name, text = stream.keyspace, self._cut.keyspaces[stream.keyspace].cursor
-        end, pause_s = Cursor.decode(text), 0.0
+        end = Cursor.decode(text)
         policy = keyspace_in(end.prefix)[1]
         if stream.is_scanned and stream.recovered != self._cut.recovered:
             raise CursorTooOld("a forced recovery may have lost values that were read")
@@ -219,19 +224,29 @@ class Backup:
             return change.version <= (point or BEGINNING)[:2]
 
         watch = self._db.watch(keyspace=name, since=stream.cursor)
-        watch.page_size = SCAN_LIMIT_MAX
-        while not _has_reached(Cursor.decode(watch.cursor or ""), end):
-            await asyncio.sleep(pause_s)
-            changes = await watch.fetch(0)
+        async for changes in _changes_until(watch, end):
             inside = filter(is_inside, changes)
             rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
             await self._add(stream, table_of_changes(name, rows))
-            # A replica may learn of the last commits only with the next keepalive.
-            pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
-        if watch.cursor != stream.cursor:
-            # This poll fails if a forced recovery has lost a part of the cut meanwhile.
-            await self._db.watch(keyspace=name, since=text, keys_only=True)
-        stream.cursor = text
+        purges = await self._purges_after(name, text) if watch.cursor != stream.cursor else []
+        stream.cursor, stream.wants_cut = text, bool(purges) and stream.purge_cuts < PURGE_CUTS_MAX
+        stream.purge_cuts += stream.wants_cut
+        if purges and not stream.wants_cut:
+            keys = len({row.key for row in purges})
+            self._note(f"the backup of keyspace {name} omits the keys that were purged after its cut: {keys:,}")
+            await self._add(stream, table_of_changes(name, purges))
+
+    async def _purges_after(self, keyspace: str, cursor: str) -> list[BackupRow]:
+        """Return the purges between a cut and now. Only they can have removed a change that was not read yet (E4)."""
+        # The first poll fails if a forced recovery has lost a part of the cut meanwhile.
+        watch = await self._db.watch(keyspace=keyspace, since=cursor, keys_only=True)
+        now = await self._db.watch(keyspace=keyspace)
+        return [
+            BackupRow(c.key, None, "purge", *c.version, None, c.time_ms)
+            async for changes in _changes_until(watch, Cursor.decode(now.cursor or ""))
+            for c in changes
+            if c.purged
+        ]
 
     async def _add(self, stream: _KeyspaceProgress, table: Any) -> None:
         if not table.num_rows:
@@ -276,6 +291,17 @@ class Backup:
             chain=chain,
             **limits_of(at_cut),
         )
+
+
+async def _changes_until(watch: Watch, end: Cursor) -> AsyncIterator[list[Change]]:
+    """Yield pages of changes until the watch has passed `end` in every range. Raises BusKVError."""
+    watch.page_size, pause_s = SCAN_LIMIT_MAX, 0.0
+    while not _has_reached(Cursor.decode(watch.cursor or ""), end):
+        await asyncio.sleep(pause_s)
+        changes = await watch.fetch(0)
+        yield changes
+        # A replica may learn of the last commits only with the next keepalive.
+        pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
 
 
 def _has_reached(cursor: Cursor, end: Cursor) -> bool:

@@ -93,6 +93,7 @@ _COMMANDS: list[Command] = [
     data.get,
     data.put,
     data.delete,
+    data.purge,
     data.incr,
     data.touch,
     data.refresh,

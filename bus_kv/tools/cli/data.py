@@ -137,6 +137,25 @@ async def delete(
     _print_receipt(call, "deleted" if reply["found"] else "was absent", reply)
 
 
+async def purge(
+    call: Call,
+    key: Key,
+    if_version: IfVersion = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+    request_id: RequestId = None,
+) -> None:
+    """Delete a key with all its past values, even if it is deleted or expired already.
+
+    This cannot be undone. Older backups keep the values.
+
+    - `bus-kv purge users/42`
+    """
+    fields = _fields(key, keyspace, consistency) | (if_version or {})
+    reply = await _write(call, "purge", fields, request_id)
+    _print_receipt(call, "purged", reply)
+
+
 async def incr(
     call: Call,
     key: Key,
@@ -295,6 +314,7 @@ async def batch(
     - {"op":"get","key":"a"}
     - {"op":"put","key":"a","value":"1"}, optionally with if_absent and ttl_ms
     - {"op":"delete","key":"a"}
+    - {"op":"purge","key":"a"}, except with --atomic
     - {"op":"touch","key":"a","ttl_ms":60000}
     - {"op":"refresh","key":"a","if_version":[1,7],"ttl_ms":60000}
     - {"op":"incr","key":"a","by":1}, optionally with ttl_ms
@@ -335,6 +355,7 @@ def _batch_row(operation: Body, result: OperationOutcome) -> list[object]:
         return [op, key, f"{result['code']}: {result['message']}", None]
     words = {"put": ("created", "replaced"), "delete": ("was absent", "deleted"), "touch": ("is absent", "touched")}
     words["refresh"] = ("", "refreshed")
+    words["purge"] = ("purged", "purged")
     outcome = words[op][result["found"]] if op in words else result.get("value", "is absent")
     return [op, key, outcome, version_text(result.get("version"))]
 

@@ -161,7 +161,7 @@ async def oplog(
     call: Call,
     limit: Annotated[int, typer.Option(min=1, help="maximum operations")] = LIMIT_DEFAULT,
     key: Annotated[str | None, typer.Option(help="filter by key")] = None,
-    op: Annotated[str | None, typer.Option(help="filter by type: put, delete, incr, touch, expire")] = None,
+    op: Annotated[str | None, typer.Option(help="filter by type: put, delete, purge, incr, touch, expire")] = None,
     outcome: Annotated[
         str | None, typer.Option(help="filter by outcome: created, replaced, deleted, absent, rolled_back")
     ] = None,

@@ -121,6 +121,7 @@ def _print(call: Call, change: Change) -> None:
         "version": change.version,
         "time": change.time_ms,
         "expires_at": change.expires_at,
+        "purged": change.purged or None,
         "cursor": change.cursor,
     }
     call.out.document({name: value for name, value in fields.items() if value is not None})
@@ -201,6 +202,7 @@ def _message(subjects: Subjects, keyspace: str, change: Change) -> Publication:
         "Bkv-Version": f"{epoch},{seq}",
         "Bkv-Time": change.time_ms,
         "Bkv-Expires-At": change.expires_at,
+        "Bkv-Purged": "true" if change.purged else None,
     }
     known = {name: str(value) for name, value in headers.items() if value is not None}
     return Publication(subjects.change(keyspace, change.key), change.value or b"", known)

@@ -11,6 +11,7 @@ from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_rang
 from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.layout import Scope
+from nodes.storage.state.purges import unpurged
 from nodes.storage.state.snapshot import rows_of
 from nodes.storage.state.values import IS_LARGE, read_large
 
@@ -25,7 +26,7 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     if not spans:
         return
     oplog = " UNION ALL ".join([f"FROM {rows_of(scope, 'oplog')} WHERE lot BETWEEN {a} AND {z}" for a, z in spans])
-    rows = f"FROM ({oplog}) AS oplog WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)}"
+    rows = f"FROM ({oplog}) AS oplog {unpurged(db)} WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)}"
     if keyspace_in(query.ranges[0])[1] == "hash":
         (start, end), key = query.keys, USER_KEY["hash"]
         rows += f" AND {key} >= {blob(start)}" + ("" if end is None else f" AND {key} < {blob(end)}")

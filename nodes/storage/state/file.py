@@ -91,7 +91,7 @@ class StateFile:
         self._guard = threading.Lock()
         self.layout = Layout()
         self.scopes: dict[str, Scope] = {}
-        """The scope of each owner. It is replaced before another owner writes within its reach or rows are purged
+        """The scope of each owner. It is replaced before another owner writes within its reach or dead rows are deleted
         there. So a read is valid if the scope is the same object afterwards."""
         self._in_doubt: list[str] = []
         """Owners that the last transaction tried to clear or remove. A failed commit may still be durable."""
@@ -227,7 +227,7 @@ class StateFile:
         def work(db: DuckDBPyConnection) -> LayoutChange:
             if space not in self.layout.owned:
                 db.execute(f"DROP TABLE state.kv_{space}")
-                for name in (*self.history_tables, "lots"):
+                for name in (*self._keyed_tables, "lots"):
                     db.execute(f"DELETE FROM state.{name} WHERE space = {space}")
             elif not self._delete_slice(db, space, ranges):
                 return LayoutChange(self.layout)
@@ -238,7 +238,7 @@ class StateFile:
     def _delete_slice(self, db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
         """Delete up to SLICE_ROWS records and history rows of these ranges. Return whether none are left."""
         room, here = SLICE_ROWS, f"space = {space}"
-        tables = {f"kv_{space}": "true", **dict.fromkeys(self.history_tables, here)}
+        tables = {f"kv_{space}": "true", **dict.fromkeys(self._keyed_tables, here)}
         # Rowids only save time. They may change, so the end needs a search of all rows.
         for from_start in (False, True) if any((space, name) in self._dead_from for name in tables) else (True,):
             for name, own in tables.items():
@@ -259,6 +259,11 @@ class StateFile:
     def history_tables(self) -> list[str]:
         """The tables from which history has to be deleted."""
         return [*HISTORY, *self.tables & {OPLOG_COPY}]
+
+    @property
+    def _keyed_tables(self) -> list[str]:
+        """The tables whose rows die with their range. A tombstone that stayed could hide the rows of a new one."""
+        return [*self.history_tables, *self.tables & {"purges"}]
 
     @property
     def has_pieces(self) -> bool:

@@ -39,6 +39,7 @@ from nodes.storage.schema import (
 from nodes.storage.state.file import LayoutChange, StateFile, transaction
 from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
 from nodes.storage.state.layout import Scope, StateSegment, records_in
+from nodes.storage.state.purges import MAY_BE_PURGED, add_tombstones
 from nodes.storage.state.snapshot import decode_chunk
 from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
 
@@ -230,6 +231,8 @@ class FlushWriter:
             self._write_history(flush, scope.number, segment)
         newest = self._sources["newest"].rows.num_rows
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
+        if flush.mark.purged > self._file.marks[flush.group].purged:
+            add_tombstones(self._cursor, scope.segments, flush.batches)
         self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
         return self._change(flush, records_in(scope.segments))
 
@@ -299,6 +302,8 @@ class FlushWriter:
             ("traces", "traces", _APPEND),
         ):
             own = _is_own(segment) if name == "operations" else is_own
+            if name == "rolled_back" and any(mark.purged):
+                own += f" AND NOT {MAY_BE_PURGED}"
             if self._execute(name, statement.format(name=name, is_own=own, value=self._stored_value, **lot)):
                 sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
         if sizes:

@@ -13,6 +13,7 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core.disk import HistoryOf, VersionRow
 from nodes.storage.schema import OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
 from nodes.storage.state.file import StateFile
+from nodes.storage.state.purges import unpurged
 from nodes.storage.state.values import IS_LARGE, read_large
 
 RUN_ROWS = 1_000_000
@@ -45,8 +46,9 @@ def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: His
     if query.before is not None:
         conditions.append(up_to((query.before[0], query.before[1] - 1)))
     columns, left = f"epoch, seq, {OP_NAME}, value, time_ms, client, number, {IS_LARGE['oplog']}", query.limit
+    oplog = f"state.oplog {unpurged(db)}"
     for lots in _lots_with(db, has_hash) if file.is_hashed else ["true"]:
-        rows = f"FROM state.oplog WHERE {lots} AND {' AND '.join(conditions)} ORDER BY epoch DESC, seq DESC"
+        rows = f"FROM {oplog} WHERE {lots} AND {' AND '.join(conditions)} ORDER BY epoch DESC, seq DESC"
         found = db.execute(f"SELECT {columns} {rows} LIMIT {left}").fetchall()
         large = read_large(db, [(query.key, row[0], row[1]) for row in found if row[-1]], query.bytes_max)
         for epoch, seq, op, value, time_ms, client, number, is_large in found:

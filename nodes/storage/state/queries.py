@@ -23,7 +23,8 @@ from nodes.storage.state.changes import read_changes, read_forgotten
 from nodes.storage.state.file import StateFile, transaction
 from nodes.storage.state.history import read_history
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
-from nodes.storage.state.snapshot import ChunkReader
+from nodes.storage.state.purges import kept_versions
+from nodes.storage.state.snapshot import ChunkReader, rows_of
 from nodes.storage.state.values import read_large, with_large
 
 Row: TypeAlias = tuple[Any, ...]
@@ -124,6 +125,10 @@ class Reader:
                 return query.answer(self._requests_of(query))
             case disk.HistoryOf():
                 return query.answer(self._history_of(query))
+            case disk.KeptVersions():
+                with transaction(self._cursor, read_only=True):
+                    oplog = rows_of(self._holding, "oplog")
+                    return query.answer(kept_versions(self._cursor, oplog, query.versions) if oplog else [])
             case disk.SaveRecords():
                 return query.answer(self._save(query))
             case disk.ClientsOf():

@@ -9,7 +9,7 @@ read again, even after flushes. The export for a backup reads the records of som
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -23,6 +23,7 @@ from bus_kv.protocol.messages.snapshot import TableName
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, keyspace_in
 from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, up_to, within
 from nodes.storage.state.layout import Scope, records_in
+from nodes.storage.state.purges import unpurged
 from nodes.storage.state.values import IS_LARGE, with_large
 
 SECTION_BYTES = 8 << 20
@@ -72,7 +73,7 @@ class ChunkReader:
 
     def __init__(self, db: DuckDBPyConnection) -> None:
         self._db = db
-        self._remainders: dict[tuple[_Copy, str, str], tuple[Scope, Any, _Cursor | None]] = {}
+        self._remainders: dict[tuple[_Copy, str, str], tuple[Scope, Position, Any, _Cursor | None]] = {}
         self._ends: dict[tuple[_Copy, str], list[Position]] = {}
         """The ends of the sections, by copy and table. Outdated ones only make the sections uneven."""
         self._shrinkage = 1.0
@@ -91,22 +92,31 @@ class ChunkReader:
             return rows.drop_columns("value_bytes").set_column(0, "key", keys)
 
         copy, cursor = _Copy(scope.number, query.until, within(query.ranges)), _Cursor("kv", 0, 1, [*query.after])
-        chunk, following = self._next_chunk(scope, copy, cursor, query.bytes_max, shown)
+        chunk, following = self._next_chunk(scope, copy, cursor, query.bytes_max, shown, query.purged, query.omitted)
         return ExportChunk(chunk, following.after if following else None)
 
     def _next_chunk(
-        self, scope: Scope, copy: _Copy, cursor: _Cursor, bytes_max: int, shown: Callable[[Any], Any]
+        self,
+        scope: Scope,
+        copy: _Copy,
+        cursor: _Cursor,
+        bytes_max: int,
+        shown: Callable[[Any], Any],
+        purged: Position = (0, 0),
+        omitted: Sequence[bytes] = (),
     ) -> tuple[bytes, _Cursor | None]:
         if not scope.number:
             return b"", None
-        read_by, rows, following = self._remainders.pop(_place(copy, cursor), (None, None, None))
-        if read_by is not scope:
+        read_by, read_at, rows, following = self._remainders.pop(_place(copy, cursor), (None, None, None, None))
+        if read_by is not scope or read_at != purged:
             rows, following = self._read_section(scope, copy, cursor)
             rows = rows and shown(rows)
+        if rows and omitted:
+            rows = rows.filter(pc.invert(pc.is_in(rows["key"], pa.array(omitted, pa.binary()))))
         chunk, taken = self._encode(rows, bytes_max) if rows else (b"", 0)
         if rows and taken < rows.num_rows:
             cursor = _after(cursor, rows[:taken])
-            _remember(self._remainders, _place(copy, cursor), (scope, rows[taken:], following))
+            _remember(self._remainders, _place(copy, cursor), (scope, purged, rows[taken:], following))
             following = cursor
         return chunk, following
 
@@ -124,6 +134,8 @@ class ChunkReader:
             wanted += " AND " + between(first, ends[section] if section < len(ends) else copy.last, order[1])
             if section < len(ends):
                 following = _Cursor(name, section + 1, len(ends) + 1, [*ends[section]])
+        if name == "oplog":  # a snapshot has no tombstones
+            source += f" AS oplog {unpurged(self._db)}"
         if after is not None:
             wanted += f" AND ({', '.join(order[: len(after)])}) > ({', '.join('?' * len(after))})"
         once = f"DISTINCT ON ({', '.join(order)})" if name == "requests" and scope.sources else ""

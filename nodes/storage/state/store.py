@@ -49,6 +49,7 @@ from nodes.storage.state.file import (
 )
 from nodes.storage.state.flush import FlushWriter
 from nodes.storage.state.history import list_keys
+from nodes.storage.state.purges import Eraser
 from nodes.storage.state.queries import Reader, clients_of, unreadable
 from nodes.storage.state.read_transactions import SqlReads
 from nodes.storage.state.retention import Retention
@@ -147,6 +148,7 @@ class StateStore:
             _Chore("retention", self._retain, knobs.retention_interval_s),
             _Chore("the retention of keyspaces", self._thin, knobs.retention_interval_s),
             _Chore("the deletion of dead rows", self._delete_dead, 0.0),
+            _Chore("the deletion of purged history", Eraser(self._file).step, knobs.retention_interval_s),
             _Chore("the deletion of large values", self._collect, knobs.retention_interval_s),
             _Chore("the listing of the oplog's keys", self._list_keys, LISTING_INTERVAL_S),
         ]
@@ -362,8 +364,8 @@ class StateStore:
         return result
 
     def _write(self, effect: disk.StateWrite) -> disk.Answered:
-        if not self._file.has_pieces:
-            self._convert()  # its first step, so that a new file never gets a large value in one row
+        if not self._file.has_pieces:  # the first step, so that a new file never gets a large value in one row
+            self._convert(is_due=isinstance(effect, disk.Flush) and any(effect.mark.purged))
         if isinstance(effect, disk.Flush):
             return effect.answer(self._flush(effect))
         if isinstance(effect, disk.Drop):
@@ -511,8 +513,9 @@ class StateStore:
             lasting = [f"{name} fails: {reasons[1]}" for name, reasons in self._failures.items() if reasons[1:]]
             self._on_event(MaintenanceFailed("; ".join(lasting)))
 
-    def _convert(self) -> bool:
-        if self._file.is_converted or self._format() < 2:
+    def _convert(self, is_due: bool = False) -> bool:
+        """Do a step of the conversion. A purge makes it due: it may arrive before the map with its format."""
+        if self._file.is_converted or not (is_due or self._format() >= 2):
             return False
         tables = self._file.tables
         try:

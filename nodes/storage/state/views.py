@@ -23,6 +23,7 @@ from bus_kv.protocol.sql import Condition, Scan
 from nodes.storage import schema
 from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
 from nodes.storage.state.layout import StateSegment
+from nodes.storage.state.purges import unpurged
 from nodes.storage.state.values import IS_LARGE, with_large
 
 PIECE_BYTES = 16 << 20
@@ -91,6 +92,8 @@ class Scans:
         elif view == "kv":
             is_live, parameters = schema.unexpired(mark)
             chosen.append(is_live)
+        elif view == "oplog":
+            source += f" {unpurged(self._db)}"
         is_chosen, tests, constants = " AND ".join(chosen), ["true"], []
         for column, comparison, constant in conditions:
             if column not in _NAMES:

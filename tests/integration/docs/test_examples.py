@@ -85,7 +85,7 @@ async def test_the_readme_and_the_guides_for_python(
         assert await run(sys.executable, "-c", example, folder=tmp_path) == shown(example)
 
         async with bus_kv.connect(cluster.url, root=cluster.root) as db:
-            for name in ("python", "transactions", "watch", "locks", "elections", "sessions"):
+            for name in ("python", "transactions", "watch", "locks", "elections", "sessions", "purge"):
                 page = f"docs/how-to/{name}.md"
                 example = "".join(blocks(page, "python"))
                 code = compile(example, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

@@ -138,6 +138,7 @@ def _entries(format: int) -> dict[str, Sample]:
     }
     if format >= 2:
         writes["refresh"] = _write([(b.REFRESH, None, b.REFRESHED)], conditions={0: (5, 6)}, ttls_ms={0: 1000})
+        writes["purge"] = _write([(b.PURGE, None, gone), (b.PURGE, None, b.PURGED_ABSENT)])
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()

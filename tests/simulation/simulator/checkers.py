@@ -15,7 +15,7 @@ from nodes.kv.table import RECORD_BYTES, UNKNOWN, extend
 from nodes.replication.local_log import Status
 from tests.chaos.checker import check_history
 from tests.chaos.history import Kind
-from tests.simulation.simulator.logs import identity_of
+from tests.simulation.simulator.logs import identity_of, purged_in
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, Violation
 
@@ -187,8 +187,10 @@ def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
         raise Violation("flush: the state is not what the log says up to its mark")
     lost = {op.key: i for i, op in enumerate(log) if op.kind == "loss" and op.seq <= max(state.mark.last, whole_seq)}
     unsure = {key for key, i in lost.items() if i >= len(flushed)}
-    oplog = [row[:2] for row in state.oplog if row[3] not in unsure]
-    if oplog != [op.version for i, op in enumerate(flushed) if i > lost.get(op.key, -1)]:
+    unsure |= {op.key for op in log if op.is_purge and state.mark.last < op.seq <= whole_seq}
+    oplog, purged = [row[:2] for row in state.oplog if row[3] not in unsure], purged_in(flushed)
+    kept = [op for i, op in enumerate(flushed) if i > lost.get(op.key, -1) and op.key not in unsure]
+    if oplog != [op.version for op in kept if op.version not in purged]:
         raise Violation("flush: the oplog does not hold every flushed operation once, in order")
     if state.rolled_back.keys() & {operation.version for operation in log}:
         raise Violation("flush: the oplog shows a committed operation as rolled back")

@@ -34,6 +34,7 @@ class Logged(history.Logged):
     time_ms: int = 0
     dropped: tuple[bytes | None, ...] = ()
     """For a loss, the values that a transaction was about to write to the key."""
+    is_purge: bool = False
     gained_seq: int = 0
     """Seq of the GAIN that brought the operation to this group; 0 if it was written here."""
     refreshes: list[tuple[Version, int]] = field(default_factory=list, compare=False)
@@ -259,7 +260,22 @@ def _applied(logged: LoggedBatch) -> Iterator[Logged]:
             identity=identity,
             expires_at=expires_at,
             time_ms=logged.time_ms,
+            is_purge=batch.kinds[i] == b.PURGE,
         )
+
+
+def purged_in(log: list[Logged]) -> dict[Version, Logged]:
+    """Return the first purge that removes each operation from the history, by the operation's version."""
+    purges: dict[bytes, Logged] = {}
+    purged = {}
+    for op in reversed(log):
+        if op.is_purge:
+            purges[op.key] = op
+        elif op.kind == "loss":
+            purges.pop(op.key, None)
+        elif op.key in purges:
+            purged[op.version] = purges[op.key]
+    return purged
 
 
 def identity_of(client: str, number: int, index: int) -> history.Identity:

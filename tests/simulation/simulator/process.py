@@ -11,6 +11,7 @@ from bus_kv.core.disk import (
     DiscardedRead,
     Drop,
     Flush,
+    KeptVersions,
     KeysIn,
     Load,
     LogRead,
@@ -267,6 +268,7 @@ class Process:
                 Flush()
                 | Lookup()
                 | ChangesRead()
+                | KeptVersions()
                 | KeysIn()
                 | RequestsOf()
                 | Load()

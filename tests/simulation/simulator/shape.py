@@ -63,6 +63,7 @@ MOVES_MS = (0, 100, 100, 300)
 AIMS = (0.0, 0.03, 0.1, 0.3)
 """Chance of a further fault whenever a node takes a step of a hand-over."""
 
+PURGING_RUNS = 0.3
 JOINING_RUNS = 0.25
 """Fraction of runs in which the last node joins late."""
 
@@ -121,6 +122,7 @@ class Shape:
     has_drift: bool = False
     has_skew: bool = True
     """Whether clocks differ by seconds."""
+    has_purges: bool = False
 
     @property
     def keyspaces(self) -> list[str]:
@@ -154,6 +156,7 @@ def draw_shape(world: World) -> Shape:
         safety_ns=SAFETY_NS[haste] if is_long else SAFETY_NS[haste] // 4,
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
+    shape = replace(shape, has_purges=world.random("purges").random() < PURGING_RUNS)
     shape = with_floor(shape, world.random("floor"))
     lease = world.random("lease")
     knobs = replace(shape.knobs, read_lease_ms=lease.choice([100, 100, 100 // haste]))

@@ -16,6 +16,7 @@ from bus_kv.core.disk import (
     Failed,
     Flush,
     Flushed,
+    KeptVersions,
     KeyPage,
     KeysIn,
     Load,
@@ -186,6 +187,8 @@ class Group:
                     row = (logged.epoch, seq, batch.kinds[i], batch.keys[i], value, *identity)
                     ttl_ms = batch.ttls_ms.get(i)
                     ends_ms = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
+                    if batch.kinds[i] == b.PURGE:
+                        self.oplog = [old for old in self.oplog if old[3] != batch.keys[i] or old[2] == b.PURGE]
                     self.oplog.append((*row, logged.time_ms, outcome, ends_ms))
                     seq += 1
             self._keep_requests(stored_runs(logged))
@@ -210,6 +213,8 @@ class Group:
                 return query.answer(self._chunk(query))
             case ClientsOf():
                 return query.answer([*self.clients.items()])
+            case KeptVersions():
+                return query.answer([row[:2] for row in self.oplog if row[:2] in query.versions])
             case ChangesRead():
                 return query.answer(self._changes(query))
         raise NotImplementedError(query)

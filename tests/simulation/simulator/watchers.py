@@ -7,9 +7,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.client.session import Session
+from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.ranges import key_in
 from bus_kv.protocol.watch import FROM_BEGINNING, Cursor
+from tests.simulation.simulator.logs import purged_in
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, Violation
 
@@ -43,6 +45,8 @@ class Watcher:
     running_ns: int = 0
     """The time at which it was answered."""
     told: list[dict[str, Any]] = field(default_factory=list)
+    told_ns: dict[tuple[int, int], int] = field(default_factory=dict)
+    """The time at which each version arrived."""
     replays: bool = False
     """Whether it began before the first change."""
     ended_by: BusKVError | None = None
@@ -103,11 +107,15 @@ class Watchers:
         """Take a reply or, like a program that stops and resumes, only some of its changes."""
         changes, before = reply["changes"], reply.get("from") or watcher.cursor or ""
         watcher.cursor, watcher.running_ns = (reply["cursor"], watcher.running_ns or self._world.now_ns)
+        for at, purge in enumerate(changes):
+            if purge.get("purged") and any(c["key"] == purge["key"] and "value" in c for c in changes[:at]):
+                raise Violation(f"watcher {self.all.index(watcher)} {watcher.fields}: E2: it was told {changes}")
         if len(changes) > 1 and self._random.random() < 0.3:
             changes = changes[: self._random.randint(1, len(changes))]
             later, last = Cursor.decode(reply["cursor"]), changes[-1]
             watcher.cursor = Cursor.decode(before).up_to(later, last["key"], last["version"]).encode()
         watcher.told += changes
+        watcher.told_ns |= {(*change["version"],): self._world.now_ns for change in changes}
 
     def drain(self, deadline_ns: int) -> None:
         """Let all watchers catch up with a cluster at rest."""
@@ -159,7 +167,18 @@ class Watchers:
                 and call.level != "one"
                 and (call.returned_ns or final_ns) < watcher.began_ns
             ]
+            ops = _without_purged(watcher, ops, time_of)
             _check_key(watcher, told, ops, time_of, max(acknowledged, default=(0, 0)), final_ns)
+
+
+def _without_purged(watcher: Watcher, ops: list[Logged], time_of: Any) -> list[Logged]:
+    """Omit the changes of a key that were purged before the watcher passed them (E2)."""
+    purged, kept, passed_ns = purged_in(ops), [], NEVER_NS
+    for op in reversed(ops):
+        passed_ns = watcher.told_ns.get(op.version, passed_ns)
+        if op.version in watcher.told_ns or op.version not in purged or passed_ns < time_of(purged[op.version]):
+            kept.append(op)
+    return kept[::-1]
 
 
 def _check_key(
@@ -177,6 +196,8 @@ def _check_key(
     expected = [(op.kind, op.value, [*op.version], op.expires_at) for op in stretch]
     if [(c["op"], c.get("value"), [*c["version"]], c.get("expires_at")) for c in told] != expected:
         raise Violation(f"W1: it was told {told}, and the log has {ops}")
+    if [c.get("purged", False) for c in told] != [op.is_purge for op in stretch]:
+        raise Violation(f"E2: it was told {told}, and the log has {stretch}")
     if any("time" not in change for change in told[1:]):
         raise Violation(f"W1: an initial value follows a change: {told}")
     if watcher.ended_by is not None:

@@ -75,6 +75,10 @@ class Call(history.Call):
         return not (self.is_overtaken or self.is_remote)
 
     @property
+    def verb(self) -> str:
+        return "purge" if self.is_purge else str(self.kind)
+
+    @property
     def argument(self) -> bytes | None:
         """The value that is sent with the key."""
         return b"1" if self.kind is Kind.INCR else self.value
@@ -158,6 +162,11 @@ class Workload:
         assert isinstance(self._process.machine, Session)
         return self._process.machine
 
+    @property
+    def _may_purge(self) -> bool:
+        shape = self._cluster.shape
+        return shape.has_purges and not shape.knobs.starts_in_oldest_format
+
     def _think(self) -> None:
         pause_ns = self._random.randint(0, 60) * MILLISECOND_NS
         self._world.after(pause_ns // self._cluster.shape.haste, self._next)
@@ -181,7 +190,7 @@ class Workload:
             self._scan(self._random.choice(self._cluster.shape.keyspaces))
         return None
 
-    def _call(self, keys: Sequence[tuple[str, bytes]]) -> Call:
+    def _call(self, keys: Sequence[tuple[str, bytes]], is_atomic: bool = False) -> Call:
         """Record and return a random operation on a random key."""
         keyspace, key = self._random.choice(keys)
         choice = self._random.random()
@@ -189,6 +198,10 @@ class Workload:
             call = Call(self._name, Kind.GET, key, self._world.now_ns)
         elif choice < 0.55:
             call = Call(self._name, Kind.DELETE, key, self._world.now_ns)
+            call.is_purge = not is_atomic and self._may_purge and self._random.random() < 0.7
+            if call.is_purge and self._random.random() < 0.3:
+                keyspace, key = keys[0][0], keys[0][1] + b"#"  # the counter
+                call.key = key
         elif choice < 0.62:
             call = Call(self._name, Kind.TOUCH, key, self._world.now_ns)
         elif choice > 0.92:
@@ -220,7 +233,7 @@ class Workload:
             self._session.get(call.key, call, now_ns, consistency=level, keyspace=call.keyspace)
         else:
             self._session.write(
-                b.KINDS[call.kind],
+                b.KINDS[call.verb],
                 call.key,
                 call.argument,
                 call,
@@ -242,14 +255,14 @@ class Workload:
         if choice < 0.1:
             self.open += 1
             twins = Twins(call)
-            self._send(call.kind, fields, twins)
-            return self._send(call.kind, fields, twins)
+            self._send(call.verb, fields, twins)
+            return self._send(call.verb, fields, twins)
         if choice < 0.25:
             call.is_duplicated = True
             delay_ns = self._random.randint(0, 20) * MILLISECOND_NS
             self._world.after(delay_ns, lambda: self._to_primary(call, fields))
-        self._duplicate_later([call], call.kind, fields)
-        return self._send(call.kind, fields, call)
+        self._duplicate_later([call], call.verb, fields)
+        return self._send(call.verb, fields, call)
 
     def _duplicate_later(self, calls: list[Call], verb: str, fields: dict[str, Any]) -> None:
         """Sometimes send a duplicate that arrives long after the reply."""
@@ -321,7 +334,7 @@ class Workload:
             return
         client, _, number = fields["request_id"].partition(":")
         values: list[bytes | None] = [] if call.argument is None else [call.argument]
-        kinds = bytes([b.KINDS[call.kind]])
+        kinds = bytes([b.KINDS[call.verb]])
         batch = b.Batch(kinds, [call.key], values, client, [int(number)])
         if call.if_absent or call.if_version:
             batch.conditions = {0: call.if_version}
@@ -362,8 +375,8 @@ class Workload:
         elif self._random.random() < 0.4:
             group_of = self._cluster.group_of
             keys = [(name, k) for name, k in keys if group_of(k, name) is group_of(key, keyspace)]
-        calls = [self._call(keys) for _ in range(self._random.randint(1, 5))]
-        operations = [{"op": str(call.kind), **self._fields(call)} for call in calls]
+        calls = [self._call(keys, atomic) for _ in range(self._random.randint(1, 5))]
+        operations = [{"op": call.verb, **self._fields(call)} for call in calls]
         for call, operation in zip(calls, operations, strict=True):
             call.is_atomic = atomic
             if call.keyspace != keyspace:
