@@ -167,8 +167,9 @@ def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPy
     statement = f"SELECT coalesce(max(lot) FILTER (is_taken), {done}), count(*) FILTER (NOT is_taken) FROM ({steps})"
     last, left = db.execute(statement).fetchall()[0]
     taken = f"lot > {done} AND lot <= {last}"
-    is_due = taken if left else f"lot > {done} AND (lot <= {last} OR {is_old})"
-    _delete_history(db, file, f"{is_due} AND {within(tokens)}", {})
+    # With an OR in one condition, DuckDB could not skip the row groups of the young rows.
+    for is_due in [taken] if left else [taken, f"lot > {last} AND {is_old}"]:
+        _delete_history(db, file, f"{is_due} AND {within(tokens)}", {})
     recount_lots(db, taken)
     return last, bool(left)
 
