@@ -287,6 +287,11 @@ class Lock(Tenure):
         """Whether the lock is held, by this machine's clock."""
         return not self._why_ended()
 
+    @property
+    def remaining_s(self) -> float:
+        """The seconds for which the lock is held even if no further refresh succeeds; 0 unless it is held."""
+        return self._keeper.remaining_ns / SECOND_NS if self.is_held else 0.0
+
     async def acquire(self) -> None:
         """Wait for the lock. Raises LockTimeout. After an error or a cancellation, nothing is held or queued."""
         await self._begin()

@@ -47,6 +47,11 @@ class Keeper:
             self.end(f"no refresh has succeeded for {self._ttl_ms * TRUSTED:.0f} ms{self._last_failure}")
         return self._why_ended
 
+    @property
+    def remaining_ns(self) -> int:
+        """The time until the keys count as lost, unless a refresh succeeds."""
+        return 0 if self.why_ended() else max(self._deadline_ns - self._port.now_ns(), 0)
+
     def end(self, reason: str) -> None:
         """Stop refreshing. The first reason stays."""
         if not self._why_ended:

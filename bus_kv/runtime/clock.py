@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from functools import partial
 
-_UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """On Linux, CLOCK_MONOTONIC stops while the machine is suspended."""
 
-uptime_ns = partial(time.clock_gettime_ns, _UPTIME)
+uptime_ns = partial(time.clock_gettime_ns, UPTIME_CLOCK)
 """Returns monotonic time in nanoseconds, including time spent suspended."""
 
 

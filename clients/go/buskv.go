@@ -147,10 +147,13 @@ func ResumeFrom(cursor string) Option { return Option{"cursor": cursor} }
 
 // Op is an operation for Batch or Txn.
 type Op struct {
-	Verb, Key string // the verb is "get", "put", "delete", "purge", "incr" or "touch"
+	Verb, Key string // the verb is "get", "put", "delete", "purge", "incr", "touch" or "refresh"
 	Value     []byte // of a put
 	Option    Option // such as KeyTTL(time.Minute), LastRevision(revision) or Option{"by": 2}
 }
+
+// A refresh changes no value or revision, so its order among the writes does not matter (J6).
+func (op Op) changesKey() bool { return op.Verb != "get" && op.Verb != "refresh" }
 
 // Get reads a key. If the key is absent, the error is jetstream.ErrKeyNotFound.
 func (kv *KeyValue) Get(ctx context.Context, key string) (*Entry, error) {
@@ -203,6 +206,16 @@ func (kv *KeyValue) Incr(ctx context.Context, key string, by int64, opts ...Opti
 func (kv *KeyValue) Touch(ctx context.Context, key string, opts ...Option) (Revision, error) {
 	r := kv.do(ctx, Op{"touch", key, nil, merge(Option{"ttl_ms": nil}, merge(opts...))})
 	return r.Version, r.err()
+}
+
+// Refresh keeps a key that is at rev for at least ttl more. The revision stays, and no watch is
+// told. Otherwise, also after the key has expired, the error matches jetstream.ErrKeyRevisionMismatch.
+func (kv *KeyValue) Refresh(ctx context.Context, key string, rev Revision, ttl time.Duration) error {
+	return kv.do(ctx, refreshOp(key, rev, ttl)).err()
+}
+
+func refreshOp(key string, rev Revision, ttl time.Duration) Op {
+	return Op{"refresh", key, nil, merge(LastRevision(rev), KeyTTL(ttl))}
 }
 
 // Keys returns the keys in order. Unlike in NATS KV, an empty result is not an error.
@@ -350,7 +363,7 @@ type reply struct {
 	Code, Message, Met, Cursor, From, Slice string
 	Key, Value, Data                        []byte
 	Version                                 Revision
-	Expires_at, Time, Since, Lag_ms         int64
+	Expires_at, Time, Since, Lag_ms, Format int64
 	Retry, Found, Current                   bool
 	Results, Items, Changes, Versions       []*reply
 	cause                                   error
@@ -394,7 +407,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 			written = append(written, op.Key)
 		}
 		bytes += int64(400 + len(op.Key) + len(op.Value))
-		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.Verb != "get" { // J6
+		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.changesKey() { // J6
 			for _, cancel := range *cancels.(*[]Option) {
 				if r := kv.call(ctx, "cancel", cancel)[0]; r.Retry {
 					return slices.Repeat([]*reply{noReply(false, r.err())}, len(own))
@@ -437,7 +450,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 		}
 	}
 	for i, op := range ops { // J6
-		if op.Verb != "get" && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
+		if op.changesKey() && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
 			cancels := []Option{merge(field("key", op.Key), Option{"index": first + i})}
 			if verb == "txn" { // its lowest key decides it
 				cancels[0] = field("key", slices.Min(written))

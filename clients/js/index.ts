@@ -5,6 +5,10 @@ import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { NatsConnection, Payload } from "@nats-io/nats-core";
 import * as cbor from "cborg";
+import { Contender } from "./lock.js";
+import type { Lock, LockOptions } from "./lock.js";
+
+export type { Lock, LockOptions };
 
 /** Identifies one write of a key. It is opaque: compare it only for equality. */
 export type Revision = string;
@@ -22,7 +26,7 @@ export type KvOptions = {
   batching?: boolean;
 };
 export type Op = WriteOptions & { key: Payload } & (
-    | { op: "get" | "delete" | "purge" | "touch" }
+    | { op: "get" | "delete" | "purge" | "touch" | "refresh" }
     | { op: "put"; value: Payload }
     | { op: "incr"; by?: number | bigint }
   );
@@ -48,7 +52,14 @@ type Lane = { open?: Message; newest?: Promise<unknown> };
 
 const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL", "SUM_TOO_LARGE"];
 const INVALID = ["MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"];
-const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CONFLICT", "QUOTA_EXCEEDED"];
+const FINAL = [
+  ...INVALID,
+  ...INDEFINITE,
+  undefined,
+  "PRECONDITION_FAILED",
+  "CONFLICT",
+  "QUOTA_EXCEEDED",
+];
 const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE", purge: "PURGE" };
 const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 
@@ -163,6 +174,24 @@ export class KV {
   /** Sets the `ttl` of a key, or removes it if none is given. Returns null for an absent key. */
   async touch(key: Payload, opts?: WriteOptions & CallOptions): Promise<Revision | null> {
     return revisionOf(await this.#do({ ...opts, op: "touch", key }, opts)) ?? null;
+  }
+
+  /**
+   * Keeps a key that is at this revision for at least `ttl` ms more. The revision stays, and no
+   * watch is told. Otherwise, also after the key has expired, it fails with PRECONDITION_FAILED.
+   */
+  async refresh(key: Payload, at: Revision, opts: { ttl: number } & CallOptions) {
+    return revisionOf(await this.#do({ ...opts, op: "refresh", key, previousSeq: at }, opts))!;
+  }
+
+  /**
+   * Waits for a lock, in order of arrival, and keeps it alive until `release`. Rejects with
+   * LOCK_TIMEOUT, or with the reason of the signal. Then nothing is held or queued.
+   */
+  async lock(name: string, opts: LockOptions = {}): Promise<Lock> {
+    const send = async (verb: string, body: Fields, ops: Op[], call: CallOptions) =>
+      checked(await this.#call(verb, { ...body, consistency: "quorum" }, ops, call));
+    return new Contender(send, name, opts).acquire();
   }
 
   /** Iterates over keys in order. The filter is one key, or a prefix followed by ">". */
@@ -295,7 +324,8 @@ export class KV {
     const written = encoded.filter(({ op }) => op !== "get").map(({ key }): Buffer => key);
     const count = verb === "batch" ? ops.length : 1;
     const notSent = (why: string) => Array(count).fill(noReply(false, why));
-    for (const key of this.#abandoned.size ? written.map((key) => key.toString("latin1")) : []) {
+    const changed = this.#abandoned.size ? encoded.filter(({ op }) => changesKey(op)) : [];
+    for (const key of changed.map(({ key }): string => key.toString("latin1"))) {
       const cancels = this.#abandoned.get(key);
       for (const cancel of cancels ?? []) {
         const rest = { signal, timeout: Math.max(1, deadline - performance.now()) };
@@ -325,6 +355,7 @@ export class KV {
       const result = results[Math.min(i, count - 1)];
       if (op === "get" || result.code !== "OUTCOME_UNKNOWN") continue;
       result.request_id = message.id;
+      if (!changesKey(op)) continue;
       // The lowest key of a transaction decides it.
       const [home, index] =
         verb === "txn" ? [written.sort(Buffer.compare)[0], 0] : [key, first + i];
@@ -415,6 +446,9 @@ async function whole(reply: Fields, attempt: (data: Uint8Array) => Promise<Field
   }
   return slices.length ? (cbor.decode(Buffer.concat(slices)) as Fields) : reply;
 }
+
+/** A refresh changes no value or revision, so its order among the writes does not matter (J6). */
+const changesKey = (op: string) => op !== "get" && op !== "refresh";
 
 function settle(waiter: Waiter, result: Fields) {
   waiter.isDone = true;

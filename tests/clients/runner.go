@@ -32,7 +32,7 @@ type call struct {
 	Call, URL, Root, Keyspace, User, Password, Cursor, Inbox_prefix string
 	Key, Value, Prefix, Start, End                                  hexBytes
 	By, TTL_ms, Timeout_ms, Cancel_after_ms                         int64
-	Reverse, Updates_only                                           bool
+	Reverse, Updates_only, Only_tries                               bool
 	Revision                                                        json.RawMessage
 	Calls, Ops, Reads                                               []call
 }
@@ -43,6 +43,7 @@ var (
 	nc      *nats.Conn
 	kv      *buskv.KeyValue
 	watcher *buskv.KeyWatcher
+	lock    *buskv.Lock
 	timeout time.Duration
 )
 
@@ -112,6 +113,25 @@ func execute(c call) (result fields, err error) {
 		err = kv.Purge(ctx, key, c.option())
 	case "touch":
 		revision, err = kv.Touch(ctx, key, c.option())
+	case "refresh":
+		err = kv.Refresh(ctx, key, c.revision(), time.Duration(c.TTL_ms)*time.Millisecond)
+	case "lock":
+		acquire := kv.Lock
+		if c.Only_tries {
+			acquire = kv.TryLock
+		}
+		if lock, err = acquire(ctx, key, time.Duration(c.TTL_ms)*time.Millisecond); err == nil {
+			return fields{"token": lock.Token()}, nil
+		} else if errors.Is(err, context.Canceled) {
+			return fields{"error": "OUTCOME_UNKNOWN"}, nil
+		}
+	case "guarded_put":
+		_, err = kv.Txn(ctx, lock.Require(nil), buskv.Op{Verb: "put", Key: key, Value: value})
+	case "wait_lost":
+		<-lock.Context().Done()
+		err = lock.Err()
+	case "unlock":
+		lock.Unlock()
 	case "incr":
 		sum, err := kv.Incr(ctx, key, c.By, c.option())
 		return fields{"sum": sum, "digits": fmt.Sprint(sum)}, err

@@ -1,4 +1,5 @@
 // Executes the calls of cases.json with the Node.js client. runner.py describes the protocol.
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
@@ -9,7 +10,7 @@ const nats = require("@nats-io/transport-node");
 const hex = (bytes) => Buffer.from(bytes ?? "").toString("hex");
 const bytes = (hex) => (hex === undefined ? undefined : Buffer.from(hex, "hex"));
 const OPERATIONS = { PUT: "put", DEL: "delete", PURGE: "expire" };
-let nc, kv, watcher;
+let nc, kv, watcher, lock;
 
 function opOf({ call, key, value, by, ttl_ms, revision }) {
   return { op: call, key: bytes(key), value: bytes(value), by, ttl: ttl_ms, previousSeq: revision };
@@ -85,6 +86,23 @@ async function execute(c) {
     }
     case "touch":
       return { revision: await kv.touch(key, opts) };
+    case "refresh":
+      return (await kv.refresh(key, c.revision, { ttl }), {});
+    case "lock":
+      try {
+        lock = await kv.lock(key.toString(), { ttl, signal, timeout: c.only_tries && 0 });
+      } catch (error) {
+        if (error !== signal?.reason) throw error;
+        return { error: "OUTCOME_UNKNOWN" };
+      }
+      return { token: lock.token };
+    case "guarded_put":
+      return (await kv.txn([lock], [{ op: "put", key, value }]), {});
+    case "wait_lost":
+      if (!lock.signal.aborted) await once(lock.signal, "abort");
+      return (lock.check(), {});
+    case "unlock":
+      return (await lock.release(), {});
     case "keys":
       return { entries: (await all(await kv.keys(filter))).map((key) => ({ key: hex(key) })) };
     case "scan": {

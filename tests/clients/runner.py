@@ -4,6 +4,7 @@ A runner reads one call per line and prints one result per line, both in JSON. K
 is whatever the runner has printed before, and null means absent. A failure is {"error": code}, with the other
 fields of its body. The call "values" reads a watch until the client marks the end of the initial values. The call
 "delete_all" deletes the entries of a scan in one transaction, and names their keys as the client has returned them.
+The call "lock" takes the lock that its key names. "guarded_put", "wait_lost" and "unlock" use the newest lock.
 """
 
 import asyncio
@@ -55,6 +56,7 @@ class Runner:
     db: bus_kv.Client | None = None
     keyspace: str
     watch: Any
+    lock: bus_kv.Lock
 
     async def answer(self, call: Fields) -> Fields:
         try:
@@ -90,6 +92,22 @@ class Runner:
                 return shown(await db.put(**{"if_version": None, **given}))
             case "touch":
                 return shown(await db.touch(**{"ttl_ms": None, **given}))
+            case "refresh":
+                await db.refresh(version=given.pop("if_version"), **given)
+            case "lock":
+                timeout_s = 0 if call.get("only_tries") else None
+                self.lock = db.lock(given.pop("key").decode(), timeout_s=timeout_s, **given)
+                await self.lock.acquire()
+                return {"token": self.lock.token}
+            case "guarded_put":
+                async with db.transaction(keyspace=self.keyspace) as tx:
+                    tx.require(self.lock)
+                    tx.put(given["key"], given["value"])
+            case "wait_lost":
+                await self.lock.wait_lost()
+                self.lock.check()
+            case "unlock":
+                await self.lock.release()
             case "incr":
                 count = await db.incr(**given)
                 return {"sum": count.value, "digits": count.text}

@@ -99,7 +99,10 @@ function keyspaceTable(keyspaces = []) {
   const sorted = keyspaces.toSorted((a, b) => isOver(b) - isOver(a) || b.bytes - a.bytes);
   const rest = keyspaces.length - PAGE_SHARDS;
   const more = rest > 0 && html`<p class="foot">and ${count(rest)} more: bus-kv keyspaces list</p>`;
-  return panel("Keyspaces", html`${table("Keyspaces", columns, sorted.slice(0, PAGE_SHARDS))}${more}`);
+  return panel(
+    "Keyspaces",
+    html`${table("Keyspaces", columns, sorted.slice(0, PAGE_SHARDS))}${more}`,
+  );
 }
 
 const tile = (title, items, empty) =>

@@ -127,6 +127,16 @@ async def test_limits(one_node: Cluster, capsys: pytest.CaptureFixture[str]) -> 
     assert re.search(r"audit .* 31,?536,?000", ran.text)
 
 
+async def test_the_cron_job_of_the_guide_for_locks(one_node: Cluster) -> None:
+    env = {"BUS_KV_NATS": one_node.url, "BUS_KV_ROOT": one_node.root}
+    (example,) = blocks("docs/how-to/locks.md", "console")
+    for command, expected in re.findall(r"^\$ bus-kv (.*)\n(.*\n)", example, re.MULTILINE):
+        ran = await run_module(
+            "bus_kv", *shlex.split(command.replace("bus-kv", f"{sys.executable} -m bus_kv")), env=env
+        )
+        assert ran.text + ran.err == expected
+
+
 @pytest.mark.skipif(not shutil.which("pkill"), reason="the tutorial needs pkill: apt-get install procps")
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_tutorial(tmp_path: Path) -> None:
