@@ -202,6 +202,31 @@ async def test_a_touch_outlives_its_primary_and_a_restart(nats_url: str, tmp_pat
 
 
 @pytest.mark.slow
+async def test_a_refresh_outlives_its_primary_and_a_restart(nats_url: str, tmp_path: Path) -> None:
+    """Among this many keys the flush finds one through DuckDB's index."""
+    knobs = {**NO_DETECTION, "flush_interval_ms": 20, "cache_bytes": 1}
+    async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
+        ops = [{"op": "put", "key": f"k{i}", "value": "1", "ttl_ms": 600_000} for i in range(1000)]
+        version = (await cluster.bus.ok("batch", ops=ops))["results"][7]["version"]
+        await until_flushed(cluster, *NODES)
+        refresh: dict[str, Any] = {"key": "k7", "if_version": version, "ttl_ms": 1_200_000, "request_id": "me:7"}
+        first = await cluster.bus.ok("refresh", **refresh)
+        entry, other = await cluster.bus.ok("get", key="k7"), await cluster.bus.ok("get", key="k8")
+        assert entry["expires_at"] >= other["expires_at"] + 600_000
+        cluster.kill("n1")
+        await cluster.admin("failover", shard="s1")
+        assert await cluster.until_ok("refresh", **refresh) == first
+        stored = await cluster.until_ok(
+            "sql", query="SELECT expires_at FROM kv WHERE key_text IN ('k7', 'k8') ORDER BY 1"
+        )
+        assert stored["rows"] == [[other["expires_at"]], [entry["expires_at"]]]
+        for node in NODES:
+            cluster.restart(node)
+        assert await cluster.until_ok("refresh", **refresh) == first
+        assert {**await cluster.until_ok("get", key="k7"), "node": "n1"} == entry
+
+
+@pytest.mark.slow
 async def test_a_write_of_unknown_outcome_is_done_once(manual: Cluster) -> None:
     """The paused primary finds the requests in its inbox when it resumes."""
     manual.pause("n1")

@@ -1,0 +1,59 @@
+"""The simulator's checks catch planted bugs of the refresh (R14, B8)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from nodes.kv import store
+from nodes.kv.index import Index
+from nodes.kv.refresh import ExpiriesAtCuts
+from tests.simulation.planted.search import expect_violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def backups_ignore_refreshes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(store, "logged_refreshes", lambda _batches: {})
+
+
+def refreshes_are_not_indexed(patch: pytest.MonkeyPatch) -> None:
+    """A leaf drops its refreshes, so the first TTL ends a key that is not hot."""
+
+    def extend(self: Index, key: bytes) -> None:
+        self.extended.clear()
+
+    patch.setattr(Index, "extend", extend)
+
+
+def cuts_see_later_refreshes(patch: pytest.MonkeyPatch) -> None:
+    def page(self: ExpiriesAtCuts, *arguments: Any) -> Any:
+        for view in self._views.values():
+            view.extended = view.extended | self._table.index().extended
+        return honest(self, *arguments)
+
+    honest = ExpiriesAtCuts.page
+    patch.setattr(ExpiriesAtCuts, "page", page)
+
+
+def leaves_forget_that_they_were_refreshed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Index, "note_refreshed", lambda *_: None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("plant", "promise"),
+    [
+        (backups_ignore_refreshes, "before its end|the log says"),
+        (refreshes_are_not_indexed, "before its end|the log says"),
+        (cuts_see_later_refreshes, "B8"),
+        (leaves_forget_that_they_were_refreshed, "B8"),
+    ],
+)
+def test_the_check_catches_a_planted_bug(
+    plant: Callable[[pytest.MonkeyPatch], None], promise: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    expect_violation(plant, promise, has_cuts=promise == "B8")
