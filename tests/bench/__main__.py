@@ -34,6 +34,7 @@ from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.move import measure_copy, measure_moves
 from tests.bench.rounds import Experiment
+from tests.bench.sessions import measure_sessions
 from tests.bench.size import measure_size
 from tests.bench.sql import measure_sql
 from tests.bench.under_load import measure_clients, measure_overload
@@ -54,6 +55,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "doubled": (comparisons.measure_doubled, _PUT_GET),
     "transactions": (comparisons.measure_transactions, _PUT),
     "watchers": (measure_watchers, _PUT),
+    "sessions": (measure_sessions, _PUT),
     "move": (measure_moves, _PUT),
     "move-far": (partial(measure_moves, is_far=True), _PUT),
     "copy": (measure_copy, _PUT),
@@ -101,6 +103,7 @@ async def experiment(
     - doubled: twice the nodes in two groups, and one group.
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
     - watchers (Linux): puts with and without --watchers watchers.
+    - sessions (Linux): the cores that each process uses for --keys keys, in sessions of 50 with a TTL of 10 s.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.
     - move-far: like move, once, to other nodes.
     - copy (Linux): a replica with all keys is copied to a spare node, alone and then beside writers.
@@ -118,6 +121,7 @@ async def experiment(
     - `python -m tests.bench overload --rounds 3 --keys 10000`
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
+    - `python -m tests.bench sessions --keys 50000 --seconds 10`
     - `python -m tests.bench sql --keys 3000000`
     - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
     """
@@ -136,7 +140,7 @@ async def experiment(
         raise UsageError(f"{name} picks keys uniformly: omit --distribution")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
-    if name in ("idle", "watchers", "size") and not cpu.is_available():
+    if name in ("idle", "watchers", "sessions", "size") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
 
     workloads = possible if workload is Workload.ALL else [workload]
