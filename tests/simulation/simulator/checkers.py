@@ -137,7 +137,7 @@ def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
             raise Violation(f"R5: {operation} expired {before}")
         if operation.kind == "expire" and before is not None and before.expires_at is not None:
             lifetime_ms = before.expires_at - before.time_ms
-            if invoked_ms[before.value] + lifetime_ms > now_ms + CLOCKS_MS_MAX:
+            if invoked_ms.get(before.value, 0) + lifetime_ms > now_ms + CLOCKS_MS_MAX:
                 raise Violation(f"R5: {operation} expired {before} long before its time")
         state[operation.key] = operation
     late_ms = now_ms - CLOCKS_MS_MAX
