@@ -14,7 +14,8 @@ from nodes.kv.store import Store
 PAUSE_NS_PER_KEY = 300
 """A count visits every leaf of the index. With this pause after it, counts take about 1 % of the time."""
 OVERWRITES_MAX = 1024
-"""Recent overwrites that a count adds to the index. The sizes of the others follow in later counts."""
+"""Recent overwrites that a count adds to the index. The sizes of the others follow in later counts.
+A quota cannot wait for that: see `Table.counts_overwrites`."""
 
 
 class ShardSizes:

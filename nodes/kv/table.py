@@ -76,6 +76,8 @@ class Table:
         """The keys of `hot` whose records the index lacks."""
         self._urgent: dict[bytes, None] = {}
         """Those of them that were created or deleted, or have a TTL."""
+        self.counts_overwrites = False
+        """Whether the writes of an entry that changes the size are urgent too. A quota needs the index's sizes soon."""
         self._urgent_expires_at = NEVER_MS
         self._hot_bytes = self._hot_bytes_max = self._expected_bytes = 0
         self._admissions = cycle([True] + [False] * (ADMITTED_ONE_IN - 1))
@@ -153,6 +155,8 @@ class Table:
                 break
             if CREATED in batch.outcomes or DELETED in batch.outcomes:
                 self._urgent.update(dict.fromkeys(filter(writes.__contains__, batch.batch.keys)))
+        if data_bytes and self.counts_overwrites:
+            self._urgent.update(dict.fromkeys(writes))
         # If every write replaces a hot record, `hot` grows by exactly `data_bytes`.
         is_replacement = all(map(self.hot.get, writes)) and all(writes.values())
         self._keep(writes, data_bytes if is_replacement else None)

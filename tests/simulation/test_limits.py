@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from nodes.kv.limits import WriteLimits
-from tests.simulation.stage import KEYS, Stage
+from nodes.node import NodeMachine
+from tests.simulation.stage import KEYS, Move, Stage
 
 
 def test_a_transaction_is_settled_although_its_keyspace_has_filled_up_since_the_hold() -> None:
@@ -19,3 +20,23 @@ def test_a_transaction_is_settled_although_its_keyspace_has_filled_up_since_the_
     stage.until(lambda: handle in stage.outcomes and not stage.is_held, "the end of the transaction")
     assert [stage.request("get", key=key)["value"] for key in KEYS] == [b"new", b"new"]
     assert stage.request("put", key="z2", value="new").code == "QUOTA_EXCEEDED"
+
+
+def test_a_quota_counts_many_overwrites_within_seconds_also_at_a_new_primary() -> None:
+    stage = Move()
+    stage.cluster.order(stage.client, "config", keyspace="default", quota_bytes=10**9)
+    keys, primary = [f"{i:05}" for i in range(8000)], stage.cluster.map().groups["g1"].primary
+
+    def counted() -> list[int]:
+        machines = [node.machine for node in stage.cluster.nodes]
+        return [sum(m.limits.sizes.values()) // len(keys) for m in machines if isinstance(m, NodeMachine)]
+
+    for value in ("", "x" * 20):
+        for at in range(0, len(keys), 200):
+            stage.request("batch", ops=[{"op": "put", "key": key, "value": value} for key in keys[at : at + 200]])
+        stage.rest(3000)
+        assert counted() == [5 + len(value)] * 3
+
+    stage.lead(next(node.name for node in stage.cluster.nodes if node.name != primary))
+    stage.rest(3000)
+    assert counted() == [25] * 3
