@@ -150,12 +150,12 @@ async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
 
 
 async def create_keyspaces(
-    call: Call, db: Client, keyspaces: dict[str, DumpedKeyspace], rename: str | None
+    call: Call, db: Client, keyspaces: dict[str, DumpedKeyspace], rename: str | None, awaiting_limits: frozenset[str]
 ) -> dict[str, KeyspaceLimits]:
     """Create the keyspaces of a dump that do not exist (D4). `rename` is a new name for its only keyspace.
 
     Return the limits for `adopt_limits`. Set before the rows, a quota could refuse some of them, and a default TTL
-    would end those that had none.
+    would end those that had none. An earlier run of this load has created the keyspaces `awaiting_limits`.
     """
     if rename is not None:
         if len(keyspaces) > 1:
@@ -187,7 +187,7 @@ async def create_keyspaces(
                 await db.admin("config", changes)
                 now |= changes
                 call.out.note(f"keyspace default: replication_factor {factor}, consistency {level}")
-        if is_unused:
+        if is_unused or name in awaiting_limits:
             limits[name] = limits_of(settings)
         else:
             changes |= limits_of(settings)
@@ -195,7 +195,7 @@ async def create_keyspaces(
             if (own := now.get(setting)) != value:
                 own, value = ["none" if each is None else each for each in (own, value)]
                 call.out.warning(f"keyspace {name} exists and keeps its {setting} {own}; the dump has {value}")
-    return limits
+    return {name: own for name, own in limits.items() if any(limit is not None for limit in own.values())}
 
 
 async def adopt_limits(call: Call, db: Client, name: str, limits: KeyspaceLimits) -> None:

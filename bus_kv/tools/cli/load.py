@@ -215,10 +215,13 @@ class _Loader:
         shape = replace(self.shape, value_bytes_max=(await db.health()).value_bytes_max)
         file: RowFile
         dump, limits = None, {}
+        self._read_progress()
         if self.kind is FileFormat.JSONL and shape.is_plain:
             file = dump = await self._read(lambda: DumpReader(self.stream))
             if dump.contents is not None:
-                limits = await create_keyspaces(self.call, db, dump.contents.keyspaces, self.keyspace)
+                keyspaces = dump.contents.keyspaces
+                limits = await create_keyspaces(self.call, db, keyspaces, self.keyspace, self.done.awaiting_limits)
+                self.done.awaiting_limits = frozenset(limits)
                 known = (await db.map()).keyspaces
                 self._at_quorum = {name for name in known if known[name].consistency == "one"}
         else:
@@ -245,7 +248,8 @@ class _Loader:
                 await self._put_all(db, reader, advance)
                 self.is_finished = True
             finally:
-                if self.saved is not None and (self.is_finished or self.done.position == Position()):
+                has_begun = limits or self.done.position != Position()
+                if self.saved is not None and (self.is_finished or not has_begun):
                     self.saved.remove()
         for name, own in limits.items():
             await adopt_limits(self.call, db, name, own)
@@ -263,16 +267,23 @@ class _Loader:
     def rows_per_s(self) -> float:
         return self.rows / max(self.seconds, 1e-9)
 
-    async def _resume(self, db: Client, unit: str) -> None:
+    def _read_progress(self) -> None:
         if self.saved is None:
             return
         try:
             self.done = self.saved.read() or self.done
+        except OSError as error:
+            raise file_failure(f"cannot write {self.saved.path} (see --progress)", error) from None
+
+    async def _resume(self, db: Client, unit: str) -> None:
+        if self.saved is None:
+            return
+        try:
             for name in sorted(self.done.keyspaces):
                 # The keyspace or the whole cluster may have been replaced since the last run.
                 if not [e async for e in db.scan(keyspace=name, consistency="quorum", limit=1)]:
                     self.call.out.note(f"starting over, because keyspace {name} is empty again")
-                    self.done = Done()
+                    self.done = Done(awaiting_limits=self.done.awaiting_limits)
                     break
             # Fail before loading anything if the progress file is not writable.
             self.saved.write(self.done)
@@ -333,7 +344,7 @@ class _Loader:
             self.call.out.warning(f"skipped {problem}")
         rows, bad = self.done.rows + chunk.count, self.done.bad + len(chunk.bad)
         keyspaces = self.done.keyspaces | ({self._keyspace_of(chunk)} if chunk.rows else set())
-        self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired, keyspaces)
+        self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired, keyspaces, self.done.awaiting_limits)
         if self.saved is not None:
             try:
                 self.saved.write(self.done)

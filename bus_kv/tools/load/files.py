@@ -224,6 +224,8 @@ class Done(msgspec.Struct):
     expired: int = 0
     keyspaces: frozenset[str] = frozenset()
     """The keyspaces that have received rows."""
+    awaiting_limits: frozenset[str] = frozenset()
+    """The keyspaces that get the dump's limits after the last row. A later run cannot see who has created them."""
 
 
 @dataclass

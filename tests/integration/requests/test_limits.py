@@ -278,6 +278,22 @@ async def test_restores_and_dumps_carry_the_limits(shared: Cluster, kv: bus_kv.C
         assert await hours_left(kv, copy) == {"lasting": None, "too": None}
 
 
+async def test_a_resumed_load_sets_the_limits(shared: Cluster, kv: bus_kv.Client, tmp_path: Path) -> None:
+    space, file = unique("dumped"), tmp_path / "dump.jsonl"
+    await kv.create_keyspace(space, history_s=0, quota_bytes=10**6)
+    await kv.put_many({"a": "1", "b": "2"}, keyspace=space)
+    assert (await shared.command("dump", "--keyspace", space, "--output", str(file))).code == 0
+    *head, _, end = file.read_text().splitlines(keepends=True)
+    file.write_text("".join([*head, "nonsense\n", end]))
+    load = ("load", str(file), "--keyspace", f"{space}-copy")
+
+    assert (await shared.command(*load)).code == 1
+    resumed = await shared.command(*load, "--skip-bad")
+    assert resumed.code == 0, resumed.err
+    keyspaces = (await kv.map()).keyspaces
+    assert keyspaces[f"{space}-copy"] == keyspaces[space]
+
+
 async def test_invalid_limits_are_refused(kv: bus_kv.Client) -> None:
     for name, value in (("history_s", -1), ("default_ttl_ms", 0), ("quota_bytes", "1 GB")):
         with pytest.raises(MalformedRequest, match=f"{name} must be a whole number"):
