@@ -52,7 +52,9 @@ class ValueType(Generic[V]):
             stored = _encode(value)
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
             raise self._mismatch(as_bytes(key), error) from error
-        self.decode(as_bytes(key), stored)  # a dataclass does not check its fields
+        read = self.decode(as_bytes(key), stored)  # a dataclass does not check its fields
+        if isinstance(read, str) and isinstance(value, bytes | bytearray | memoryview):
+            raise self._mismatch(as_bytes(key), TypeError("bytes would be read back as base64 text: decode them"))
         return stored
 
     def decode(self, key: bytes, stored: bytes) -> V:

@@ -119,6 +119,8 @@ def test_any_exception_of_a_validator_is_a_mismatch() -> None:
         (dict, {"a": object()}, ""),
         (dict, {"a": "\ud800"}, ""),
         (int, 1.5, ""),
+        (str, b"text", ""),
+        (Any, b'{"a":1}', ""),
         (float, float("nan"), ""),
         (Decimal, Decimal("NaN"), ""),
     ],
