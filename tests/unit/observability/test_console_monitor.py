@@ -33,7 +33,9 @@ class Cluster:
     def __init__(self) -> None:
         self.failing: set[str] = set()
         self.cpu_s, self.time_ms = 0.0, round(time.time() * 1000)
-        self.monitor = ClusterMonitor(cast("Any", self), cast("Any", SimpleNamespace(is_connected=1)), "")
+        self.monitor = ClusterMonitor(
+            cast("Any", self), cast("Any", SimpleNamespace(is_connected=1, peer=lambda: None)), ""
+        )
         self.monitor.coordinator_due_s = math.inf
 
     async def call(self, verb: str, _fields: Any = None, node: str = "") -> dict[str, Any]:
