@@ -30,6 +30,7 @@ async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(nats_ur
     async with cluster_on(nats_url, tmp_path, nodes=3, snapshot_retry_ms=1000, **TRIMMED) as cluster:
         bus = cluster.bus
         await bus.ok("put", key="before", value="1", request_id="c:1")
+        await bus.ok("batch", ops=[{"op": "put", "key": "purged", "value": "1"}, {"op": "purge", "key": "purged"}])
         await leave_behind(cluster, "n3")
         await cluster.until_ok("delete", key="before", request_id="c:2")
         cluster.restart("n3")
@@ -43,6 +44,7 @@ async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(nats_ur
         assert [item["value"] for item in page["items"]] == [f"v{i}" for i in range(1990, 1995)]
         history = await cluster.until_ok("history", key="before")
         assert [version["op"] for version in history["versions"]] == ["delete", "put"]
+        assert [version["op"] for version in (await cluster.until_ok("history", key="purged"))["versions"]] == ["purge"]
         repeat = await cluster.until_ok("delete", key="before", request_id="c:2")
         assert repeat["found"] is True, "the repeat has the result of the first"
         assert log_begins_at(cluster, "n3") > COUNT // 2, "its log begins where the snapshot ended"

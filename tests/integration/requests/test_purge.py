@@ -11,8 +11,9 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.watch import FROM_BEGINNING
+from bus_kv.protocol.watch import FROM_BEGINNING, Cursor
 from bus_kv.tools.backup import take
+from bus_kv.tools.backup.export import export
 from bus_kv.tools.backup.folder import Folder, rows_of
 from bus_kv.tools.backup.state import chains, state
 from tests.support.cluster import Cluster, assert_failure, cluster_on, unique, until
@@ -129,6 +130,49 @@ async def test_history_and_stored_results_stay_purged_after_a_move(db: bus_kv.Cl
     assert [past.op async for past in db.history("purged", keyspace=space)] == ["purge"]
 
 
+@pytest.mark.slow
+async def test_a_purge_covers_a_write_whose_rollback_is_reported_later(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **NO_DETECTION) as cluster:
+
+        async def oplog() -> list[Any]:
+            query = "SELECT key_text, value_text, outcome FROM oplog ORDER BY epoch, seq"
+            return [*(await cluster.until_ok("sql", query=query))["rows"]]
+
+        async def is_reported() -> bool:
+            return ["lost", "shown", "rolled_back"] in await oplog()
+
+        await cluster.bus.ok("put", key="key", value="secret", consistency="all")
+        epoch = (await cluster.shard())["epoch"]
+        for backup in NODES[1:]:
+            cluster.kill(backup)
+        ops = [{"op": "put", "key": "key", "value": "secret"}, {"op": "put", "key": "lost", "value": "shown"}]
+        await cluster.bus.ok("shard.s1.request", epoch=epoch, ops=ops, consistency="one")
+        cluster.kill("n1")
+        for backup in NODES[1:]:
+            cluster.restart(backup)
+        await cluster.admin("failover", shard="s1")
+        await cluster.until_ok("purge", key="key", request_id="purge:1")
+        cluster.restart("n1")
+        await cluster.until_members(*NODES)
+        await until(is_reported)
+        assert await oplog() == [["lost", "shown", "rolled_back"], ["key", None, "deleted"]]
+
+
+@pytest.mark.slow
+async def test_a_purge_needs_format_2(nats_url: str, tmp_path: Path) -> None:
+    async with (
+        cluster_on(nats_url, tmp_path, starts_in_oldest_format=1) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root) as db,
+    ):
+        await db.put("key", "secret")
+        with pytest.raises(bus_kv.PreconditionFailed, match="upgrade finish"):
+            await db.purge("key")
+        assert_failure(await cluster.bus.ask("purge", key="key"), "PRECONDITION_FAILED", 412, says="upgrade finish")
+        await cluster.admin("upgrade", finish=True)
+        await cluster.until_ok("purge", key="key")
+        assert [past.op async for past in db.history("key")] == ["purge"]
+
+
 # ---- backups ----
 
 
@@ -152,7 +196,7 @@ async def test_a_backup_that_meets_purges_takes_new_cuts_and_ends(
     admin, cuts = db.admin, count()
 
     async def purge_after_the_cut(verb: str, fields: dict[str, Any]) -> Any:
-        if (number := next(cuts)) >= purges:
+        if verb != "cut" or (number := next(cuts)) >= purges:
             return await admin(verb, fields)
         await db.put(key := b"%d" % number, "new", keyspace=space)
         cut = await admin(verb, fields)
@@ -168,3 +212,11 @@ async def test_a_backup_that_meets_purges_takes_new_cuts_and_ends(
     assert next(cuts) == min(purges, take.PURGE_CUTS_MAX) + 1
     await asyncio.gather(db.put("0", "again", keyspace=space), db.put("marker", "last", keyspace=space))
     assert await back_up(db, tmp_path, space) == expected | {b"0": b"again", b"marker": b"last"}
+
+
+async def test_an_export_of_an_earlier_cut_omits_a_purged_key(db: bus_kv.Client, space: str) -> None:
+    await db.put_many({"a": "stays", "b": "secret"}, keyspace=space)
+    cut = Cursor.decode((await db.admin("cut", {}))["keyspaces"][space]["cursor"])
+    for expected in ([b"stays", b"secret"], [b"stays"]):
+        assert [value async for rows in export(db, space, cut) for value in rows["value"].to_pylist()] == expected
+        await db.purge("b", keyspace=space)

@@ -39,6 +39,7 @@ FIRST = {
     "ok_before_it_is_gained": 24,
     "old_records_under_a_new_version": 60,
     "page_at_an_earlier_position": 5,
+    "purged_values_are_told": 50,
     "reads_are_not_checked": 3,
     "reads_by_the_clock": 18,
     "reads_do_not_wait": 3,

@@ -49,6 +49,9 @@ class Watcher:
     """The time at which each version arrived."""
     replays: bool = False
     """Whether it began before the first change."""
+    first_cursor: str = ""
+    is_rerun: bool = False
+    """Whether it resumes at another watcher's first cursor, after all replicas have applied all purges."""
     ended_by: BusKVError | None = None
     is_drained: bool = False
 
@@ -114,12 +117,16 @@ class Watchers:
             changes = changes[: self._random.randint(1, len(changes))]
             later, last = Cursor.decode(reply["cursor"]), changes[-1]
             watcher.cursor = Cursor.decode(before).up_to(later, last["key"], last["version"]).encode()
+        watcher.first_cursor = watcher.first_cursor or reply["cursor"]
         watcher.told += changes
         watcher.told_ns |= {(*change["version"],): self._world.now_ns for change in changes}
 
     def drain(self, deadline_ns: int) -> None:
         """Let all watchers catch up with a cluster at rest."""
         self._is_draining = True
+        for watcher in [w for w in self.all if w.first_cursor and self._cluster.shape.has_purges]:
+            self.all.append(Watcher(watcher.fields | {"limit": 100}, 0, watcher.first_cursor, is_rerun=True))
+            self._poll(self.all[-1])
         self._world.poll_until(deadline_ns, lambda: all(w.ended_by or w.is_drained for w in self.all))
 
     # ---- the check ----
@@ -142,6 +149,10 @@ class Watchers:
                 raise Violation(f"W3: it ends with {watcher.ended_by!r} although nothing is lost")
             if cluster.store.recovered:
                 return  # it may have been told changes that no log has any more
+        if watcher.is_rerun:
+            if leaked := watcher.told_ns.keys() & purged_in(logs.log).keys():
+                raise Violation(f"E2: it was told the purged versions {sorted(leaked)}")
+            return
         committed_ns = {
             (row.epoch, row.last): cluster.committed_ns(row) for replay in logs.groups.values() for row in replay.rows
         }
@@ -194,6 +205,10 @@ def _check_key(
     first = versions.index((*told[0]["version"],)) if told and (*told[0]["version"],) in versions else len(ops)
     stretch = ops[first : first + len(told)]
     expected = [(op.kind, op.value, [*op.version], op.expires_at) for op in stretch]
+    if expected and "time" not in told[0]:  # an initial value has the refreshes up to its reading
+        ends_ms = [stretch[0].expires_by(at) for at, _ in stretch[0].refreshes]
+        if told[0].get("expires_at") in ends_ms:
+            expected[0] = (*expected[0][:3], told[0].get("expires_at"))
     if [(c["op"], c.get("value"), [*c["version"]], c.get("expires_at")) for c in told] != expected:
         raise Violation(f"W1: it was told {told}, and the log has {ops}")
     if [c.get("purged", False) for c in told] != [op.is_purge for op in stretch]:

@@ -7,10 +7,14 @@ from typing import Any
 import pytest
 
 from bus_kv.core.disk import KeptVersions
+from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.commands import INCR
+from bus_kv.protocol.messages.watch import KeyChanges
+from bus_kv.protocol.watch import Read, Segment
 from nodes.kv.request import Request
+from tests.support.maps import PREFIX, WHOLE
 from tests.support.store import OnDisk
 from tests.support.trio import Trio, calling
 
@@ -59,3 +63,30 @@ def test_a_purge_at_one_waits_for_a_majority() -> None:
     assert not replies
     trio.settle()
     assert replies
+
+
+def test_a_backup_that_has_logged_a_purge_gives_no_earlier_value_to_a_watch() -> None:
+    """The primary acknowledges the purge before the backup learns of its commit."""
+    trio, replies = Trio(), list[Any]()
+    trio.serve()
+    backup = trio.nodes["n2"].replica
+    start = backup.log.tail.base
+    backup.store.recent.keep(start, trio.now_ns)
+    read = Read("g1", (Segment(WHOLE[0], WHOLE[1], (*start, 0)),), (b"", None), False, 10, False, False)
+
+    def told() -> Any:
+        backup.run_deferred()
+        backup.changes.read(read, replies.append)
+        return [(c.op, c.value) for c in replies[-1].changes] if isinstance(replies[-1], KeyChanges) else replies[-1]
+
+    trio.put("n1", PREFIX + b"k", b"secret")
+    trio.settle()
+    trio.deliver(trio.keep_alive("n1"), "n2")
+    assert told() == [("put", b"secret")]
+    trio._submit("n1", purge(PREFIX + b"k"))
+    trio.turn("n1")
+    trio.deliver(trio.messages("n1"), "n2", "n3")
+    assert isinstance(told(), ShardUnavailable)
+    trio.settle()
+    trio.deliver(trio.keep_alive("n1"), "n2")
+    assert told() == [("delete", None)]
