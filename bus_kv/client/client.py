@@ -1,25 +1,22 @@
 """The asyncio client.
 
 A method validates its arguments, creates a future and passes it to the session as the operation's handle. The
-session is a router (routing/router.py). It reports outcomes to `_complete`, which completes the futures.
+session is a router (routing/router.py). It reports outcomes to `_complete` in base.py, which completes the futures.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import secrets
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, repeat
-from typing import Any, Self, overload
+from typing import Any, overload
 
 from bus_kv.client import queries
-from bus_kv.client.admin import Administration
 from bus_kv.client.arguments import (
     Text,
     as_bytes,
@@ -32,7 +29,7 @@ from bus_kv.client.arguments import (
     check_strategy,
     check_whole,
 )
-from bus_kv.client.calls import PendingCall
+from bus_kv.client.base import ClientBase
 from bus_kv.client.handles import (
     HandleBase,
     V,
@@ -44,51 +41,26 @@ from bus_kv.client.handles import (
     typed_session,
     typed_watch,
 )
-from bus_kv.client.keyspace_session import KeyspaceSession
-from bus_kv.client.locks import Election, KeySession, Lock, Tenures
+from bus_kv.client.locks import Election, KeySession, Lock
 from bus_kv.client.queries import SqlParameters
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
-from bus_kv.client.session import Session
-from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
-from bus_kv.client.transactions import KeyLocks, Result, Transaction, read_snapshot, run_in_transaction
+from bus_kv.client.transactions import Result, Transaction, read_snapshot, run_in_transaction
 from bus_kv.client.watch import Watch
-from bus_kv.errors import (
-    BusKVError,
-    ClientClosed,
-    Forbidden,
-    MalformedRequest,
-    OutcomeUnknown,
-    PreconditionFailed,
-    ShardUnavailable,
-    from_body,
-)
+from bus_kv.errors import BusKVError, MalformedRequest, OutcomeUnknown, PreconditionFailed, from_body
 from bus_kv.knobs import SCAN_LIMIT_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import LEFT_OUT, Condition, Sizes
+from bus_kv.protocol.batch import LEFT_OUT, Condition
 from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
 from bus_kv.protocol.commands import INCR, TOUCH
-from bus_kv.protocol.format import require_format
 from bus_kv.protocol.replies import OperationResult
 from bus_kv.protocol.requests import Body, given
-from bus_kv.protocol.shard_map import ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
-from bus_kv.routing.router import shard_of
-from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.driver import Driver
-from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.subjects import Subjects, is_id, keyspace_of_inbox
-
-log = logging.getLogger("bus_kv.client")
 
 SLICE_OPERATIONS = 4000
 SLICE_BYTES = 4 << 20
 SLICES_MAX = 4
 """Bulk methods send slices, so that the cluster works on one while the client prepares the next."""
-CLOSE_S = 2.0
-"""Time that `close` waits for unfinished writes; about twice the duration of a failover."""
-RESTART_PAUSE_S = 0.01
-"""Pause after a session fails, so that repeated failures do not starve the event loop."""
 
 
 def connect(
@@ -136,7 +108,7 @@ def connect(
     return Client(options, knobs or Knobs(), client_id or secrets.token_hex(16), load_balance)
 
 
-class Client(Administration):
+class Client(ClientBase):
     """A connection to a cluster. Any number of tasks on one event loop may share it; concurrent calls are batched.
 
     Keys and values are `bytes`, or `str` encoded as UTF-8. A key has 1 to 4,096 bytes. A value has up to
@@ -147,29 +119,6 @@ class Client(Administration):
     The client retries for `client_timeout_s` (default 10 s). If the error's `definite` is False, as with
     OutcomeUnknown, the write may have been applied.
     """
-
-    def __init__(self, options: ConnectOptions, knobs: Knobs, client_id: str, load_balance: str | None = None) -> None:
-        self._options, self._knobs, self._id = options, knobs, client_id
-        self._load_balance = load_balance
-        self._clock = Clock()
-        self._metrics = ClientMetrics(self._clock)
-        self._bus = NatsBus(options, self._on_restored)
-        self._status = queries.BusStatusClient(self.call, knobs.client_timeout_s)
-        self._session: Session
-        self._driver: Driver
-        self._loop: asyncio.AbstractEventLoop
-        self._task: asyncio.Task[Any] | None = None
-        self.sizes: Sizes
-        self.key_locks = KeyLocks()
-        self.tenures = Tenures()
-        self._value_bytes_max = 0
-        self._tracer: CallTracer | None = None
-        self._turn_ns = 0
-        """Start time of the operations that wait for the next turn."""
-        self._waiting: set[asyncio.Future[Any]] = set()
-        """Futures of all calls in progress. They are tracked here because a failed session may lose some."""
-        self._closed = "the client is not open"
-        """The reason why calls are refused; empty while the client is open."""
 
     @overload
     def keyspace(self, name: str) -> KeyspaceHandle[bytes, Text]: ...
@@ -275,47 +224,6 @@ class Client(Administration):
         await self._bus.check_max_payload()
         b.check_values([value], self._value_bytes_max)
 
-    def _new_future(self) -> asyncio.Future[Any]:
-        if self._closed:
-            raise ClientClosed(self._closed)
-        future: asyncio.Future[Any] = self._loop.create_future()
-        self._waiting.add(future)
-        return future
-
-    def _request_turn(self) -> int:
-        """Make sure that the session gets a turn, and return the time. The clock is read once per turn."""
-        if not self._session.dirty:
-            self._turn_ns = self._clock.now_ns()
-            self._driver.wake()
-        return self._turn_ns
-
-    def _complete(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        """Complete the futures of these handles. Cancelled callers are skipped."""
-        forget = self._waiting.discard
-        if self._closed:
-            outcomes = [*map(self._for_caller, outcomes)]
-        for handle, outcome in zip(handles, outcomes, strict=True):
-            if type(handle) is tuple:
-                chunk, i = handle
-                chunk.outcomes[i] = outcome
-                chunk.missing -= 1
-                if chunk.missing:
-                    continue
-                handle, outcome = chunk.future, chunk.outcomes
-            forget(handle)
-            if handle.done():
-                continue
-            if isinstance(outcome, BusKVError):
-                handle.set_exception(outcome)
-            else:
-                handle.set_result(outcome)
-
-    def _start_span(self, future: asyncio.Future[Any], operation: str, keyspace: str, count: int = 1) -> str:
-        """Start a span that ends with the future, and return its trace context."""
-        assert self._tracer is not None
-        more = {"db.operation.batch.size": count} if count > 1 else {}
-        return self._tracer.begin(future, operation, keyspace, more, is_first=not self._session.dirty)
-
     # ---- other single-key writes ----
 
     async def delete(
@@ -413,11 +321,6 @@ class Client(Administration):
         )
         assert isinstance(count, Count)
         return count
-
-    def _require_kind(self, kind: int) -> None:
-        """Refuse an operation that the cluster's format lacks. The primary would refuse its whole batch."""
-        if self._session.map is not None:
-            b.require_kinds(self._session.map.format, bytes([kind]))
 
     async def _write_with_id(self, request_id: str, kind: int, body: Body, condition: Condition) -> Receipt:
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
@@ -761,211 +664,6 @@ class Client(Administration):
                 if outcome is None:
                     self._session.cancel_write(handle, keyspace, key)
             raise
-
-    async def _require_format(self, needed: int, what: str) -> None:
-        if (await self._known_map()).format < needed:  # the known map may be older than an upgrade
-            require_format(from_public(await self.map()).format, needed, what)
-
-    # ---- raw requests ----
-
-    def new_request_id(self) -> str:
-        """Return a new, unique request_id."""
-        return self._session.new_request_id()
-
-    async def call(self, verb: str, fields: dict[str, Any], *, node: str = "") -> dict[str, Any]:
-        """Send a verb of docs/reference/requests.md to any node. Return the reply's fields, or raise its error.
-
-        With `node`, the request goes to that node and is not retried.
-        """
-        return await self._send_call(self._session.call, verb, fields, node)
-
-    async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Send an admin verb to the active coordinator. Return its reply once the change is in effect.
-
-        Raises the reply's error, NoCoordinator if none is running, or OutcomeUnknown after 12 s without a reply.
-        """
-        return await self._send_call(self._session.administer, verb, fields)
-
-    async def _send_call(
-        self, send: Callable[..., PendingCall], verb: str, fields: dict[str, Any], *node: str
-    ) -> dict[str, Any]:
-        check_kind("verb", verb, str)
-        if not isinstance(fields, dict):
-            check_kind("fields", fields, dict)
-        if not is_id(verb):
-            raise MalformedRequest(f"{verb!r} is not a valid verb")
-        future: asyncio.Future[dict[str, Any]] = self._new_future()
-        trace = "" if self._tracer is None else self._tracer.begin_call(future, verb, fields)
-        keyspace, began_ns, failure = fields.get("keyspace", "default"), self._clock.now_ns(), None
-        try:
-            call = send(verb, fields, future, began_ns, trace, *node)
-            self._driver.wake()
-            return await future
-        except asyncio.CancelledError:
-            if future in self._waiting:
-                self._session.cancel_call(call)
-            raise
-        except BusKVError as error:
-            failure = error
-            raise
-        finally:
-            self._metrics.record(verb, keyspace, began_ns, failure)
-
-    # ---- load balancing ----
-
-    def set_load_balance_strategy(self, strategy: str | None) -> None:
-        """Set how the client chooses a replica for reads at ONE, and a gateway for other requests.
-
-        The strategies are "round_robin", "least_connections", "weighted_round_robin" (by node weight) and
-        "consistent_hash" (a key is always read from the same node). With None, the default, NATS chooses.
-        """
-        check_strategy(strategy)
-        self._session.peers.use_strategy(strategy)
-
-    async def select_node_for_key(self, key: Text, *, keyspace: str = "default") -> str:
-        """Return the node that the strategy chooses for a read of this key. Without a strategy, use round-robin.
-
-        Raises KeyspaceUnknown, NoShard, or ShardUnavailable if no replica is up.
-        """
-        encoded = as_key(key)
-        check_scope(keyspace, None)
-        map = await self._known_map()
-        nodes = map.nodes_of(map.groups[shard_of(encoded, keyspace, map).group])
-        chosen = self._session.peers.select(nodes, encoded, 1, self._clock.now_ns())
-        if not chosen:
-            raise ShardUnavailable("no replica of this key is up; see `bus-kv status`")
-        return chosen[0]
-
-    async def select_replica_nodes(self, count: int) -> list[str]:
-        """Return `count` distinct nodes chosen by the strategy, or fewer if fewer are up."""
-        check_whole("count", count, 1, 2**31)
-        nodes = (await self._known_map()).nodes.values()
-        return self._session.peers.select(nodes, b"", count, self._clock.now_ns())
-
-    async def _known_map(self) -> ShardMap:
-        if self._session.map is not None:
-            return self._session.map
-        map = from_public(await self.map())
-        if self._session.map is None:
-            self._session.on_map(map, self._clock.now_ns())
-            self._driver.wake()
-        return map
-
-    async def _call_live_node(self, verb: str, fields: dict[str, object]) -> object:
-        """Like `call`, but read the map first, so that the session can avoid the nodes that are down."""
-        with suppress(Forbidden):
-            await self._known_map()
-        return await self.call(verb, fields)
-
-    # ---- opening, closing and recovery ----
-
-    async def __aenter__(self) -> Self:
-        if self._task is None:
-            await self.open()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def __await__(self) -> Generator[Any, Any, Self]:
-        return self.__aenter__().__await__()
-
-    async def open(self, deadline_s: float = 10.0) -> None:
-        self._loop = asyncio.get_running_loop()
-        await self._bus.open(deadline_s)
-        payload = self._bus.max_payload_bytes
-        subjects = Subjects(self._options.root)
-        self._tracer = call_tracer(self._options.servers[0])
-        keyspace = keyspace_of_inbox(self._options.inbox_prefix)
-        new_session = KeyspaceSession if keyspace else Session
-        self._session = new_session(self._id, subjects, self._knobs, payload, self._complete, keyspace)
-        self._resize(payload)
-        self._bus.on_max_payload = self._resize
-        self._session.status, self._session.measure = self._status, self._metrics.record
-        self._session.peers.use_strategy(self._load_balance)
-        self._driver = Driver(self._session, self._bus, self._clock, inbox_messages_max=self._knobs.inbox_messages_max)
-        try:
-            await self._bus.receive_replies(self._driver.offer)
-        except (Forbidden, asyncio.CancelledError):
-            await self._bus.close()
-            raise
-        if not keyspace:  # the events show the shard bounds of all keyspaces
-            self._driver.listen("map", subjects.map_event, is_optional=True)
-        self._closed = ""
-        self._task = self._loop.create_task(self._run())
-        self._task.add_done_callback(lambda _: self._on_closed())
-
-    @property
-    def has_met_a_node(self) -> bool:
-        """Whether the client has received a shard map."""
-        return self._session.map is not None
-
-    async def close(self) -> None:
-        """Close the connection.
-
-        Calls in progress and later calls raise ClientClosed, or a non-retriable OutcomeUnknown for a write that may
-        have been applied. If the cluster replies within 2 s, none of these writes takes effect after `close`
-        returns. Sessions and waits for locks end first. A block that holds a lock is cancelled, and releases it.
-        """
-        await self.tenures.end()
-        if self._task is not None and not self._closed:
-            self._on_closed()
-            resolved = self._loop.create_future()
-            if self._session.resolve_writes(resolved, self._clock.now_ns()):
-                self._driver.wake()
-                await asyncio.wait([resolved], timeout=CLOSE_S)
-        if self._task is not None:
-            self.tenures.cancel()
-            self._task.cancel()
-            await asyncio.wait([self._task], timeout=1.0)
-        await self._bus.close()
-
-    def _resize(self, max_payload_bytes: int) -> None:
-        self.sizes = self._session.sizes = Sizes(max_payload_bytes)
-        self._value_bytes_max = self.sizes.value
-
-    def _on_restored(self) -> None:
-        """Read the map after a reconnect, because change events may have been lost."""
-        if not self._closed:
-            self._session.fetch_map(self._clock.now_ns())
-            self._driver.wake()
-
-    def _on_closed(self) -> None:
-        self._closed = "the client was closed: open another one"
-        self._fail_calls(self._closed)
-
-    async def _run(self) -> None:
-        """Run the session. If it or its driver fails, fail the calls in progress and start a new session (C10)."""
-        while True:
-            try:
-                await self._driver.run()
-            except Exception as error:
-                log.error("the client failed and starts a new session: %r", error)
-                log.debug("traceback of the failure", exc_info=True)
-                self._fail_calls(f"the client failed, send it again: {error!r}")
-                self._session = self._session.successor(b.shown_name(self._id) + secrets.token_hex(16))
-                self._driver.replace(self._session)
-                await asyncio.sleep(RESTART_PAUSE_S)
-
-    def _fail_calls(self, reason: str) -> None:
-        """Fail all calls, including those that a failed session has lost."""
-        try:
-            self._session.close(reason)
-        except Exception:
-            log.debug("could not close the session", exc_info=True)
-        waiting, self._waiting = self._waiting, set()
-        for future in waiting:
-            if not future.done():
-                future.set_exception(self._for_caller(OutcomeUnknown(reason)))
-                future.exception()  # mark as retrieved: a bulk method raises only the first one
-
-    def _for_caller(self, outcome: Any) -> Any:
-        """Make an error non-retriable if the client is closed. A retry loop would otherwise never end."""
-        if self._closed and isinstance(outcome, BusKVError) and outcome.retriable:
-            if outcome.definite:
-                return ClientClosed(self._closed)
-            outcome.retriable = False
-        return outcome
 
 
 class KeyspaceHandle(HandleBase[V, W]):

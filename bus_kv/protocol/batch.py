@@ -77,11 +77,11 @@ FOUND, MISSING, UNANSWERED = 5, 6, 7
 REPEATED, UNDONE = 8, 9
 """Outcomes that appear only in the log. REPEATED: this identity was evaluated before, and the first result stands.
 UNDONE: another operation of the atomic batch was refused."""
-OVER_QUOTA = 16
-"""Also only in the log: a quota has refused the operation, or its atomic batch."""
 REFRESHED = 10
 PURGED_ABSENT = 11
 """The outcome of a purge that found no record. One that found a record is DELETED."""
+OVER_QUOTA = 16
+"""Only in the log: a quota has refused the operation, or its atomic batch."""
 
 APPLIED = (CREATED, REPLACED, DELETED, PURGED_ABSENT)
 """Outcomes that change a key or its history, and use a seq."""
@@ -392,7 +392,7 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
         raise MalformedRequest("consistency must be one, quorum or all")
     if type(batch.atomic) is not bool:
         raise MalformedRequest("atomic must be true or false")
-    check_purges(batch)
+    check_outside_transactions(batch)
     names = batch.keyspaces
     if names != () and (type(names) is not list or len(names) != count or {*map(type, names)} != {str}):
         raise MalformedRequest("keyspaces do not match keys")
@@ -416,10 +416,12 @@ def require_kinds(format: int, kinds: bytes) -> None:
             require_format(format, needed, KIND_NAMES[kind])
 
 
-def check_purges(batch: Batch) -> None:
-    """Refuse a purge in a transaction: a participant would apply it after the reply (E1). Raises MalformedRequest."""
-    if PURGE in batch.kinds and (batch.atomic or TXN_STEP in batch.kinds):
-        raise MalformedRequest("a purge cannot be part of a transaction or an atomic batch; delete there, then purge")
+def check_outside_transactions(batch: Batch) -> None:
+    """Refuse a purge or a refresh in a transaction, whose participants act only after the reply (E1)."""
+    for kind in (PURGE, REFRESH) if batch.atomic or TXN_STEP in batch.kinds else ():
+        if kind in batch.kinds:
+            name = KIND_NAMES[kind]
+            raise MalformedRequest(f"a {name} cannot be part of a transaction or an atomic batch; send it separately")
 
 
 def may_share(kinds: bytes) -> bool:
@@ -540,9 +542,6 @@ def _check_clients(batch: Batch, count: int) -> None:
         raise MalformedRequest("a batch with clients has only writes of one key")
 
 
-REFRESH_IS_ALONE = "a refresh cannot be part of a transaction or of an atomic batch; send it separately"
-
-
 def _check_sparse(batch: Batch, count: int) -> None:
     for i, condition in batch.conditions.items():
         if type(i) is not int or not 0 <= i < count or batch.kinds[i] == GET:
@@ -553,7 +552,6 @@ def _check_sparse(batch: Batch, count: int) -> None:
         checks = [i for i, kind in enumerate(batch.kinds) if kind == CHECK]
         _require(batch.conditions.keys() >= {*checks}, "a check has no condition")
     if REFRESH in batch.kinds:
-        _require(not (batch.atomic or TXN_STEP in batch.kinds), REFRESH_IS_ALONE)
         own = [i for i, kind in enumerate(batch.kinds) if kind == REFRESH]
         is_whole = all(map(batch.conditions.get, own)) and all(map(batch.ttls_ms.get, own))
         _require(is_whole, "a refresh needs a version and a TTL")

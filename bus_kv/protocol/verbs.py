@@ -377,9 +377,7 @@ def parse_request(verb: str, body: dict[str, object], sizes: Sizes) -> r.Request
     request = _read(fields, VERBS[verb].fields, verb).request(head)
     if isinstance(request, r.DataRequest):
         b.check_values([value for value in request.batch.values if value is not None], sizes.value)
-        if request.batch.atomic and b.REFRESH in request.batch.kinds:
-            raise MalformedRequest(b.REFRESH_IS_ALONE)
-        b.check_purges(request.batch)
+        b.check_outside_transactions(request.batch)
         if len(request.batch) > sizes.operations:
             raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
     return request

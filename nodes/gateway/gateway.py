@@ -1,6 +1,6 @@
 """The gateway routes `bkv.<verb>` requests for clients that do not have the shard map.
 
-Gets, puts, deletes, incrs and touches arrive as columns, and stay columns until their replies (`accept`). They share
+Gets and writes of one key arrive as columns, and stay columns until their replies (`accept`). They share
 the router's lanes, as if one client had sent them. Other requests bypass the lanes (`start`). A batch for a local
 replica does not go over the bus.
 """
@@ -83,7 +83,7 @@ class Gateway(Router):
         self.start_alone: Callable[[Received], None]
         """Handles a request that `accept` cannot take, which is nearly always an invalid one. Set by the node."""
 
-    # ---- columns of gets, puts, deletes, incrs and touches ----
+    # ---- columns of gets, and of writes of one key ----
 
     def accept(self, calls: Calls, now_ns: int) -> None:
         """Decode a column of plain requests and route it. Each request gets exactly one reply."""
