@@ -268,10 +268,11 @@ class FlushWriter:
 
     def _extend(self, segment: StateSegment, keys: int) -> None:
         """Write the refreshes. They are updates in place, which rewrite neither values nor the index of the keys."""
-        later = "(SELECT key AS name, expires_at AS at_ms FROM extended)"
+        # With `UPDATE ... FROM`, or with a second condition, DuckDB would read all keys instead of using its index.
+        later = "(SELECT at_ms FROM (SELECT key AS name, expires_at AS at_ms FROM extended) WHERE name = key)"
+        raised = f"CASE WHEN expires_at IS NOT NULL THEN greatest(expires_at, {later}) END"
         for wanted in self._find("extended", segment, keys):
-            update = f"UPDATE {segment.table} SET expires_at = at_ms FROM {later}"
-            self._cursor.execute(f"{update} WHERE key = name AND expires_at < at_ms AND {wanted}")
+            self._cursor.execute(f"UPDATE {segment.table} SET expires_at = {raised} WHERE {wanted}")
 
     def _find(self, source: str, segment: StateSegment, keys: int) -> Iterator[str]:
         """Yield conditions for the records of a source's keys. Few keys are looked up in the index, many are joined."""

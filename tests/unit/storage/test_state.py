@@ -4,6 +4,7 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import duckdb
@@ -48,6 +49,39 @@ def test_flushed_data_is_stored(state: State) -> None:
     for _ in range(20):
         state.do(writer.next_flush())
     assert state.contents("g1") == writer.on_disk
+
+
+def refreshing(wanted: list[bytes], ttl_ms: int) -> tuple[Batch, bytes]:
+    ttls_ms = dict.fromkeys(range(len(wanted)), ttl_ms)
+    return Batch(bytes([b.REFRESH]) * len(wanted), wanted, ttls_ms=ttls_ms), bytes([b.REFRESHED]) * len(wanted)
+
+
+@pytest.mark.parametrize("others", [0, 3000], ids=["joined", "looked up"])
+def test_a_flush_only_raises_ttls(state: State, writer: Writer, others: int) -> None:
+    timed = puts(keys(0, 1, 2), ttls_ms={0: 5000, 1: 5000, 2: 5000})
+    state.do(writer.flush(timed, puts(keys(*range(3, 4 + others)))))
+    state.do(writer.flush(refreshing(keys(0, 3), 9000), refreshing(keys(1), 1)))
+    assert [record[-1] for record in state.records(keys(0, 1, 2, 3))] == [10_000, 6000, 6000, None]
+
+
+def test_a_flush_of_few_refreshes_reads_no_other_keys(
+    state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state.do(writer.flush(puts(keys(*range(3000))), expires_at=5000))
+    extend, plans = state_flush.FlushWriter._extend, list[str]()
+
+    def explained(self: Any, *arguments: Any) -> None:
+        cursor = self._cursor
+        self._cursor = SimpleNamespace(
+            execute=lambda sql: plans.extend(*cursor.sql(f"EXPLAIN ANALYZE {sql}").fetchall())
+        )
+        extend(self, *arguments)
+        self._cursor = cursor
+
+    monkeypatch.setattr(state_flush.FlushWriter, "_extend", explained)
+    state.do(writer.flush(refreshing(keys(7, 1500, 2990), 9000)))
+    assert "Index Scan" in plans[-1]
+    assert "Sequential Scan" not in plans[-1]
 
 
 @pytest.mark.slow
