@@ -19,6 +19,8 @@ from bus_kv.protocol.watch import BEGINNING, Cursor, point_at
 from bus_kv.protocol.watch import cut as divided
 
 IN_FLIGHT_MAX = 3
+KEEP_CUT_S = 15.0
+"""A quarter of the time after which a primary drops the TTLs of a cut that nobody reads."""
 
 
 class _Unread(NamedTuple):
@@ -66,14 +68,27 @@ async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
         await asyncio.gather(*in_flight, return_exceptions=True)
 
 
-async def refreshed(db: Client, keyspace: str, since: Cursor, cut: Cursor) -> AsyncGenerator[list[ScanItem]]:
-    """Yield pages with the keys that were refreshed between two cuts, as they were at the second. Raises BusKVError.
-
-    Raises PreconditionFailed if a primary no longer knows that cut.
-    """
+def refresh_scans(keyspace: str, since: Cursor, cut: Cursor) -> list[dict[str, object]]:
+    """Return the scans for the keys that were refreshed between two cuts, as they were at the second."""
+    scans = []
     for start, end, point in divided(cut.segments, [segment.start for segment in since.segments]):
         after, until = (point_at(since.segments, start) or BEGINNING)[:2], (point or BEGINNING)[:2]
         if after < until:
             fields = given(keyspace=keyspace, start=start[PREFIX_BYTES:], end=end[PREFIX_BYTES:] or None)
-            async for page in pages(db.call, SCAN, fields | given(refreshed=(after, until)), None, SCAN_LIMIT_MAX):
-                yield page["items"]
+            scans.append(fields | given(refreshed=(after, until)))
+    return scans
+
+
+async def refreshed(db: Client, scans: list[dict[str, object]]) -> AsyncGenerator[list[ScanItem]]:
+    """Yield the pages of `refresh_scans`. Raises BusKVError: PreconditionFailed if a primary has dropped the cut."""
+    for fields in scans:
+        async for page in pages(db.call, SCAN, fields, None, SCAN_LIMIT_MAX):
+            yield page["items"]
+
+
+async def keep_cut(db: Client, scans: list[dict[str, object]]) -> None:
+    """Ask the groups of these `refresh_scans` until cancelled, so that none drops the cut while others are read."""
+    by_group = {fields["refreshed"]: fields | given(limit=1) for fields in scans}
+    while True:
+        await asyncio.sleep(KEEP_CUT_S)
+        await asyncio.gather(*[SCAN.send(db.call, fields) for fields in by_group.values()], return_exceptions=True)

@@ -22,7 +22,7 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
-from bus_kv.tools.backup.export import export, refreshed
+from bus_kv.tools.backup.export import export, keep_cut, refresh_scans, refreshed
 from bus_kv.tools.backup.folder import (
     BackupError,
     BackupRow,
@@ -191,25 +191,29 @@ class Backup:
 
     async def _read_refreshes(self, streams: list[_KeyspaceProgress]) -> bool:
         """Read the TTLs at the cut (B8), which primaries keep only for a minute. Return False for a new cut."""
-        for stream in streams:
-            name, own = stream.keyspace, _KeyspaceProgress(stream.keyspace, "", None, 0, files=stream.refreshes)
-            since, until = Cursor.decode(stream.cursor), Cursor.decode(self._cut.keyspaces[name].cursor)
-            try:
-                async for items in refreshed(self._db, name, since, until):
+        ends = {name: Cursor.decode(keyspace.cursor) for name, keyspace in self._cut.keyspaces.items()}
+        scans = {s.keyspace: refresh_scans(s.keyspace, Cursor.decode(s.cursor), ends[s.keyspace]) for s in streams}
+        keeping = asyncio.create_task(keep_cut(self._db, [scan for own in scans.values() for scan in own]))
+        try:
+            for stream in streams:
+                name, own = stream.keyspace, _KeyspaceProgress(stream.keyspace, "", None, 0, files=stream.refreshes)
+                async for items in refreshed(self._db, scans[name]):
                     rows = [
                         BackupRow(item["key"], None, "refresh", *as_version(item["version"]), item["expires_at"], None)
                         for item in items
                     ]
                     await self._add(own, table_of_changes(name, rows))
-            except KeyspaceUnknown:
-                return False
-            except PreconditionFailed as error:
-                self._new_cuts += 1
-                if self._new_cuts > NEW_CUTS_MAX:
-                    raise BackupError(f"no cut lasts: {error.message.partition(';')[0]}; try it later") from None
-                await asyncio.sleep(min(0.1 * self._new_cuts, NEW_CUT_PAUSE_S))
-                return False
-            await self._write(own)
+                await self._write(own)
+        except KeyspaceUnknown:
+            return False
+        except PreconditionFailed as error:
+            self._new_cuts += 1
+            if self._new_cuts > NEW_CUTS_MAX:
+                raise BackupError(f"no cut lasts: {error.message.partition(';')[0]}; try it later") from None
+            await asyncio.sleep(min(0.1 * self._new_cuts, NEW_CUT_PAUSE_S))
+            return False
+        finally:
+            keeping.cancel()
         return True
 
     async def _read_changes(self, stream: _KeyspaceProgress) -> None:

@@ -320,6 +320,34 @@ async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str,
         assert (await step("resume", pause=pause["pause"]))["reason"] == "its pause has ended early"
 
 
+@in_module
+async def test_a_slow_read_of_refreshes_keeps_the_cut_in_use_at_the_other_groups(
+    kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """A primary drops the TTLs of a cut that nobody reads. Each new cut would then fail at the same place."""
+    folder, call, asked = Folder(str(tmp_path)), kv.call, set[object]()
+    names = {group: unique("k") for group in ("g1", "g2")}
+    for group, name in names.items():
+        await kv.create_keyspace(name, group=group)
+    await back_up(kv, folder, *names.values())
+    for name in names.values():
+        await kv.put("a", "v", keyspace=name)
+    are_all_asked = asyncio.Event()
+
+    async def slow_at_first(verb: str, fields: dict[str, Any]) -> Any:
+        if span := fields.get("refreshed"):
+            asked.add(span[1])
+            if len(asked) == 2:
+                are_all_asked.set()
+            await asyncio.wait_for(are_all_asked.wait(), DEADLINE_S)
+        return await call(verb, fields)
+
+    monkeypatch.setattr(kv, "call", slow_at_first)
+    monkeypatch.setattr("bus_kv.tools.backup.export.KEEP_CUT_S", 0.01)
+    await back_up(kv, folder, *names.values())
+    assert are_all_asked.is_set()
+
+
 # ---- restore ----
 
 
