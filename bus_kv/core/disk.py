@@ -241,6 +241,8 @@ class Mark:
     """A state from a snapshot may lack rows until its mark reaches this seq. 0 if the state is complete."""
     purged: tuple[int, int] = (0, 0)
     """The version of the newest purge, in this log or in one from which it has gained a part."""
+    refreshed: tuple[int, int] = (0, 0)
+    """Likewise, the end of the newest entry with a refresh."""
 
 
 def mark_of(fields: Mapping[str, Any]) -> Mark:
@@ -254,6 +256,7 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
         "inherited": tuple(map(Inherited._make, fields["inherited"])),
         "origins": tuple([Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]),
         "purged": tuple(fields.get("purged", (0, 0))),
+        "refreshed": tuple(fields.get("refreshed", (0, 0))),
     }
     known = {name: fields[name] for name in fields if name in Mark.__dataclass_fields__}
     return Mark(**{**known, **typed})

@@ -63,7 +63,7 @@ class Indexer:
             self.retry_ns = self._clock() + RETRY_NS
         elif range_changes == table.range_changes:
             walk, end, keys, heads = page
-            table.fill(ranges[0], end, keys, heads, (self._flusher.end.epoch, self._flusher.end.last))
+            table.fill(ranges[0], end, keys, heads)
         self.read_on(walk)
         waiting, self.waiting = self.waiting, []
         for wanted, deadline_ns, on_indexed in waiting:

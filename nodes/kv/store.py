@@ -472,6 +472,7 @@ class Store:
             inherited=self.inherited,
             origins=self._origins,
             purged=self.purges.newest,
+            refreshed=table.refreshed,
         )
         self.flusher.add(committed, self._clock())
         if self.at_cuts.awaited:
@@ -726,6 +727,7 @@ class Store:
         self.recent.restart((entry.epoch, entry.last))
         if part is not None:
             self.table.take(change.gain)
+            self.table.refreshed = max(self.table.refreshed, part.refreshed)
             self._set_back = (*self._set_back, *inherited_expirations(part))
             self.purges.newest = max(self.purges.newest, part.purged)
             self.inherited = inherited_epochs(part, self.inherited, entry.last)

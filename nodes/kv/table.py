@@ -55,6 +55,8 @@ class Table:
         self.keys = mark.keys
         self.data_bytes = mark.data_bytes
         """The number of committed keys, and the total size of these keys and their values."""
+        self.refreshed = mark.refreshed
+        """`Mark.refreshed` at the last applied entry."""
         self.hot: Writes = {}
         """Oldest first."""
         self.dirty: Writes = {}
@@ -165,7 +167,7 @@ class Table:
 
     def refresh(self, extended: dict[bytes, int], position: Version) -> None:
         """Apply the `logged_refreshes` of the entry that ends at `position`, after its writes."""
-        index, hot = self._index, self.hot
+        index, hot, self.refreshed = self._index, self.hot, position
         for key, at_ms in extended.items():
             if at_ms > index.extended.get(key, 0):
                 index.extended[key] = at_ms
@@ -255,10 +257,10 @@ class Table:
         self._catch_up([*filter(self._behind.__contains__, keys)])  # an overwrite may have removed the TTL
         return keys
 
-    def fill(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes, position: Version) -> None:
+    def fill(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes) -> None:
         """Index the unindexed tokens [start, end), for which the disk had these ascending keys and packed heads.
 
-        The disk does not tell when a key was refreshed, so all count as refreshed at `position`, the applied one.
+        The disk does not tell when a key was refreshed, so all count as refreshed by the newest refresh.
         """
         newer = dict.fromkeys(self._absent.intersection(keys) if self._absent else (), b"")
         for _, _, leaf in self._index.leaves(start, end):
@@ -266,7 +268,7 @@ class Table:
         total_bytes = self.index_bytes
         self._index.replace(start, end, keys, heads)
         self._index.update(newer)
-        self._index.note_refreshed(keys, position)
+        self._index.note_refreshed(keys, self.refreshed)
         self._expected_bytes = max(total_bytes - self._index.bytes, 0)
         self.unindexed -= Ranges([start, end])
         if not self.unindexed:

@@ -36,6 +36,7 @@ class WireMark(Struct):
     origins: list[tuple[bytes, bytes, Count, Position, Position]]
     whole_seq: Count
     purged: Position = (0, 0)
+    refreshed: Position = (0, 0)
 
 
 class SnapshotChunk(Message, tag="chunk"):

@@ -348,6 +348,18 @@ async def test_a_slow_read_of_refreshes_keeps_the_cut_in_use_at_the_other_groups
     assert are_all_asked.is_set()
 
 
+@in_module
+async def test_a_backup_has_a_refresh_from_before_a_move(shared: Cluster, kv: Client, tmp_path: Path):
+    name, folder = unique("k"), Folder(str(tmp_path))
+    [shard] = (await kv.create_keyspace(name, group="g1")).shards
+    receipt = await kv.put("a", "v", ttl_ms=600_000, keyspace=name)
+    await back_up(kv, folder, name)
+    await kv.refresh("a", receipt.version or (0, 0), ttl_ms=3_600_000, keyspace=name)
+    await ok(shared, "shards", "move", shard, "--group", "g2")
+    saved = rows_in(folder, await back_up(kv, folder, name), name)
+    assert {key: (row.value, row.expires_at) for key, row in saved.items()} == await contents(kv, name)
+
+
 # ---- restore ----
 
 

@@ -17,6 +17,7 @@ from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, Step
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
+from nodes.kv.store import Recovered
 from tests.support.store import Alone, OnDisk
 from tests.support.trio import calling
 
@@ -154,3 +155,25 @@ def test_a_cut_keeps_its_ttls_and_names_only_the_leaves_that_were_refreshed(alon
     assert read((0, 0), cut)[KEYS[0]] == 1300
     with pytest.raises(PreconditionFailed):
         read((0, 0), before)
+
+
+@pytest.mark.parametrize("is_refreshed", [False, True])
+def test_after_a_start_a_cut_names_keys_only_if_the_group_has_had_a_refresh(is_refreshed: bool) -> None:
+    before = OnDisk(dict.fromkeys(KEYS, b"v"))
+    before.disk.rows = {key: (at, (*record[:3], 1050)) for key, (at, record) in before.disk.rows.items()}
+    before.answer_all()
+    after = before.log.last
+    if is_refreshed:
+        before.do(refreshing(KEYS[:1], 500))
+    before.put(b"other", b"v")
+    before.flush()
+
+    started = Alone(recovered=Recovered(before.disk.mark))
+    started.store.end_turn(is_primary=True)
+    [(query, on_page)] = started.asked
+    on_page(before.disk.answer(query).result)
+    started.store.at_cuts.awaited.append(cut := before.log.last)
+    started.store.at_cuts.on_applied(started.store.applied)
+    page = started.store.at_cuts.page(ScanRequest("", None, b"", ALL_TOKENS[1], refreshed=(after, cut)), 10_000)
+    assert isinstance(page, dict)
+    assert [item["expires_at"] for item in page["items"]][:1] == [1500] * is_refreshed

@@ -80,8 +80,6 @@ def test_what_was_read_from_disk_before_a_write_does_not_undo_it() -> None:
     table.apply(write(b"a", b"n", seq=10) | {b"b": None}, (), 0, 0)
     flush(table)
     table.learn({b"a": (b"old", 1, 1, None), b"b": (b"old", 1, 2, None), b"n": None})
-    table.fill(
-        b"a", b"z", [b"a", b"b", b"c"], b"".join([HEAD.pack(3, 1, seq, NEVER_MS, 0) for seq in (1, 2, 3)]), (1, 10)
-    )
+    table.fill(b"a", b"z", [b"a", b"b", b"c"], b"".join([HEAD.pack(3, 1, seq, NEVER_MS, 0) for seq in (1, 2, 3)]))
     new, old = (Unread(100), 1, 10, None), (Unread(3), 1, 3, None)
     assert [*map(table.get, [b"a", b"b", b"c", b"d", b"n"])] == [new, None, old, None, new]
