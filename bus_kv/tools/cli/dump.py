@@ -191,6 +191,8 @@ async def create_keyspaces(
             limits[name] = limits_of(settings)
         else:
             changes |= limits_of(settings)
+        if ttl_ms := now.get("default_ttl_ms"):
+            call.out.warning(f"keyspace {name} has default_ttl_ms {ttl_ms}, so rows without an expiry time will expire")
         for setting, value in {"policy": settings.policy, **changes}.items():
             if (own := now.get(setting)) != value:
                 own, value = ["none" if each is None else each for each in (own, value)]

@@ -276,6 +276,8 @@ async def test_restores_and_dumps_carry_the_limits(shared: Cluster, kv: bus_kv.C
     for copy in (f"{space}-restored", f"{space}-live", f"{space}-saved"):
         assert (await kv.map()).keyspaces[copy] == settings
         assert await hours_left(kv, copy) == {"lasting": None, "too": None}
+    again = await shared.command("load", live, "--keyspace", f"{space}-live")
+    assert "rows without an expiry time will expire" in again.err
 
 
 async def test_a_resumed_load_sets_the_limits(shared: Cluster, kv: bus_kv.Client, tmp_path: Path) -> None:
