@@ -79,7 +79,7 @@ def connect(
     Use `async with bus_kv.connect(url) as db:`, or `db = await bus_kv.connect(url)` and later `await db.close()`.
     `connection` takes the command line's options: creds, nkey, user, password, tls_ca, tls_cert, tls_key, js_domain
     and inbox_prefix. Defaults come from the `BUS_KV_*` environment variables. `client_id` must never be reused; the
-    default is random. For `load_balance`, see `Client.set_load_balance_strategy`.
+    default is random. For `load_balance`, see the method `set_load_balance_strategy`.
 
     History, the oplog and the console show `name` with this client's writes, as in `checkout@11633c112452ce55`. It has
     1 to 31 letters, digits, `_`, `.` and `-`. Any number of clients may have the same name, and nothing verifies it.
