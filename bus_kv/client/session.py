@@ -444,7 +444,9 @@ class Session(Router):
                 self._refresh_map(now_ns)
             call.node = call.only_node or next(iter(self.peers.assign(nodes, [call.body], now_ns)))
             # NATS might choose a paused node, again or for a call that would wait long for it.
-            if (call.attempts or call.is_long) and not call.node:
+            is_slow = call.is_atomic or call.traits.timeout == "page"
+            may_hang = is_slow and any([node.state is NodeState.DOWN for node in nodes])
+            if (call.attempts or call.is_long or may_hang) and not call.node:
                 call.node = next(iter(self.peers.select(nodes, call.body, 1, now_ns)), "")
             subject = self._verb_subject(call.verb, call.node, call.body)
         self.peers[call.node].on_chosen(now_ns)
