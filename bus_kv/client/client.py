@@ -634,8 +634,8 @@ class Client(ClientBase):
     ) -> Lock:
         """Wait for a lock, in order of arrival, and hold it while a block runs: `async with db.lock("job") as lock`.
 
-        The lock keeps itself alive. If its holder dies, it is free after `ttl_ms` (at least 100). It survives an
-        outage of half that time. It is not reentrant. Its keys begin with `_lock/`, and are written at QUORUM.
+        The lock keeps itself alive. If its holder dies, it is free after `ttl_ms` (at least 100). It survives a
+        failover of half that time. It is not reentrant. Its keys begin with `_lock/`, and are written at QUORUM.
 
         Raises LockTimeout instead of waiting longer than `timeout_s` seconds; 0 only tries. A request that is under
         way is awaited, and an outage at that time raises its own error. With None, it waits out any outage.

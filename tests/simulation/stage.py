@@ -38,10 +38,12 @@ NOISE = ("heartbeat", "leader =", "event.", ": beat", "here I am")
 class Stage:
     """A quiet cluster with two groups, whose primaries are two of the three nodes. Clients come and go."""
 
-    def __init__(self, layouts: Sequence[Layout] = TWO_GROUPS, nodes: int = 3, **knobs: Any) -> None:
+    def __init__(
+        self, layouts: Sequence[Layout] = TWO_GROUPS, nodes: int = 3, has_skew: bool = True, **knobs: Any
+    ) -> None:
         quiet = {"flush_interval_ms": 60_000, "keepalive_idle_ms": 60_000, "heartbeat_interval_s": 1.0}
         self.knobs = Knobs(lease_s=1.0, **{**quiet, **knobs})
-        shape = Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, layouts=layouts)
+        shape = Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, layouts=layouts, has_skew=has_skew)
         self.world = World(1)
         self.cluster = Cluster(self.world, shape)
         self.cluster.start()

@@ -189,8 +189,10 @@ async def mistakes_are_refused(db: Client) -> None:
 
 
 async def a_hash_keyspace_at_one_has_locks_too(db: Client) -> None:
-    await db.create_keyspace("hashed", policy="hash", shards=4, consistency="one")
+    await db.create_keyspace("hashed", policy="hash", shards=4, consistency="one", default_ttl_ms=LONG_MS)
     await waiters_get_the_lock_in_order_of_arrival(db, "hashed")
+    async for counter in db.scan(keyspace="hashed"):
+        assert (counter.expires_at or 0) / 1000 > time.time() + 10**9, "it outlives the default TTL"
     async with db.lock("job", ttl_ms=LONG_MS, keyspace="hashed") as lock, db.transaction() as tx:
         tx.require(lock)
         tx.put("report", "from another keyspace")

@@ -19,7 +19,7 @@ from bus_kv.errors import BusKVError, Conflict
 from bus_kv.protocol.batch import LEFT_OUT
 from bus_kv.protocol.ranges import key_in
 from tests.simulation.simulator.port import Interrupted, SimulatedPort
-from tests.simulation.simulator.process import DRIFT_PPM_MAX
+from tests.simulation.simulator.process import DRIFT_PPM_MAX, TURN_NS
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, Violation
 
@@ -40,7 +40,7 @@ CONTENDERS = 4
 
 
 def for_locks(shape: Shape, world: World) -> Shape:
-    """Lengthen the run, and often put the keys of the lock into several groups. In half of the runs clocks agree."""
+    """Lengthen the run, and often put the keys of the lock into several groups. In most runs clocks agree."""
     random = world.random("locks' shape")
     bounds = random.sample([LOCK.queue, LOCK.ticket, KEYS[0]], random.randint(0, 3))
     layouts = [
@@ -48,9 +48,12 @@ def for_locks(shape: Shape, world: World) -> Shape:
         for own in shape.layouts
     ]
     knobs = replace(shape.knobs, starts_in_oldest_format=False)
-    safety_ns = max(shape.safety_ns, 6 * SECOND_NS // shape.haste)
+    safety_ns = max(shape.safety_ns, 9 * SECOND_NS // shape.haste)
     shape = replace(shape, layouts=layouts, knobs=knobs, safety_ns=safety_ns, clients=1, doomed="")
-    return shape if random.random() < 0.5 else replace(shape, has_skew=False, has_drift=False, off="")
+    if random.random() < 0.7:  # few holders get a turn in a cluster that keeps failing
+        shape = replace(shape, loss=shape.loss / 10, slowness=shape.slowness / 10, aim=0.0)
+        shape = replace(shape, fault_interval_ns=5 * shape.fault_interval_ns, moves_ms=10 * shape.moves_ms)
+    return shape if random.random() < 0.3 else replace(shape, has_skew=False, has_drift=False, off="")
 
 
 class LockUsers:
@@ -58,7 +61,7 @@ class LockUsers:
         self._world, self._cluster, self._is_used = cluster.world, cluster, is_used
         self._random = random = cluster.world.random("locks")
         self._keyspace = random.choice(cluster.shape.keyspaces)
-        self._ttl_ms = max(random.choice([600, 1500, 3000]) // cluster.shape.haste, 150)
+        self._ttl_ms = max(random.choice([500, 800, 1500]) // cluster.shape.haste, 120)
         self._ports: list[SimulatedPort] = []
         self._holders: dict[SimulatedPort, Contender] = {}
         self._tokens: set[int] = set()
@@ -74,6 +77,7 @@ class LockUsers:
         self._working += 1
         port = SimulatedPort(self._cluster, f"{'session' if has_session else 'lock'}{self._started}", self._keyspace)
         port.process.set_drift(self._random.choice([-DRIFT_PPM_MAX, 0, DRIFT_PPM_MAX]))
+        port.on_write = partial(self._aim, port, 0.02)
         self._ports.append(port)
         port.spawn(self._keep_sessions(port) if has_session else self._contend(port))
 
@@ -83,7 +87,7 @@ class LockUsers:
     # ---- faults ----
 
     def _strike_later(self) -> None:
-        self._world.after(self._time_ns(1.5), self._strike)
+        self._world.after(self._time_ns(3), self._strike)
 
     def _strike(self) -> None:
         if self._is_healed:
@@ -104,6 +108,11 @@ class LockUsers:
             self._world.note(process.name, f"is cut: in={process.cut_in} out={process.cut_out}")
             self._world.after(self._time_ns(2.5), partial(self._mend, port))
         self._strike_later()
+
+    def _aim(self, port: SimulatedPort, chance: float) -> None:
+        """Perhaps pause the process just after it has sent what it is sending."""
+        if not self._is_healed and self._random.random() < chance:
+            self._world.after(TURN_NS[1] + 1, partial(port.process.pause, self._time_ns(2.5)))
 
     def _mend(self, port: SimulatedPort) -> None:
         port.process.cut_in = port.process.cut_out = False
@@ -172,6 +181,7 @@ class LockUsers:
             while True:
                 await self._check_trust(port, contender.holding)
                 count, _ = _counted((await port.get(COUNTER)).value)
+                self._aim(port, 0.1)
                 await port.sleep(self._time_ns(0.1))
                 # Like a thread, it does not notice a loss in the middle of a step.
                 put = {"op": "put", "key": COUNTER, "value": b"%d %d" % (count + 1, contender.token)}

@@ -52,6 +52,7 @@ class SimulatedPort:
         self._session = self.process.machine
         self._routines: dict[Routine, None] = {}
         self.running: Routine
+        self.on_write: Callable[[], None] = lambda: None
         self.verbs: list[str] = []
         """The verbs of all calls."""
 
@@ -127,6 +128,7 @@ class SimulatedPort:
         for pending, write in zip(handles, writes, strict=True):
             pending.on_cancel = partial(self._session.cancel_write, pending, self.keyspace, write.key)
         self._session.submit_together(batch_of(writes), self.keyspace, handles, self.now_ns())
+        self.on_write()
         return [await pending for pending in handles]
 
     async def call(self, verb: str, fields: dict[str, object]) -> object:
