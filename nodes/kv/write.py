@@ -23,7 +23,7 @@ from bus_kv.errors import (
     QuotaExceeded,
     from_body,
 )
-from bus_kv.knobs import KEY_BYTES_MAX
+from bus_kv.knobs import KEY_BYTES_MAX, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Command, Content
@@ -251,7 +251,8 @@ class Evaluator:
         batch, present = self.batch, None
         if record is not None:
             assert isinstance(record[0], bytes), "`_reserve_room` skips values that were not read"
-            ttl_ms = None if record[3] is None else max(1, record[3] - self.time_ms)
+            # After log time was set back, more than the largest TTL may be left. No backup would accept that.
+            ttl_ms = None if record[3] is None else min(max(1, record[3] - self.time_ms), TTL_MS_MAX)
             present = Content(record[0], ttl_ms)
         result = command.execute(present, Content(batch.values[i], batch.ttls_ms.pop(i, None)))
         if result is None:

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from bus_kv.core.disk import Ended
-from bus_kv.knobs import Knobs
+from bus_kv.knobs import TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.commands import INCR
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
@@ -143,6 +144,16 @@ def test_expired_records_do_not_return_when_log_time_is_set_back(alone: Alone) -
     assert found(alone) == 0
     assert alone.get(b"new") == b""
     assert alone.put(KEYS[0], b"mine", conditions={0: None}).outcomes == bytes([b.CREATED])
+
+
+def test_a_counter_has_at_most_the_largest_ttl_after_log_time_is_set_back(alone: Alone) -> None:
+    """Backups refuse an entry with a larger one."""
+    alone.put(b"counter", b"1", ttls_ms={0: TTL_MS_MAX})
+    alone.commit()
+    alone.log.epoch, alone.log.clock_ms = 2, 5
+    alone.do(Batch(bytes([INCR]), [b"counter"], [b"1"]))
+    alone.commit()
+    assert alone.do(Batch(bytes([b.GET]), [b"counter"])).expires_at == {0: 5 + TTL_MS_MAX}
 
 
 def test_a_set_back_concerns_only_earlier_records_of_its_ranges() -> None:
