@@ -482,7 +482,8 @@ class PendingBatch(Retried):
             batch.consistency = map.keyspaces[self.keyspace].consistency
             self.at_one = self.to_any_replica = self.is_read and batch.consistency == "one"
         pieces: dict[tuple[str | None, object], list[int]] = {}
-        for i, (keyspace, key) in enumerate(zip(self.keyspaces, batch.keys, strict=True)):
+        keys = batch.keys[:1] if self._is_in_one_shard(map) else batch.keys
+        for i, (keyspace, key) in enumerate(zip(self.keyspaces, keys, strict=False)):
             shard = map.shard_of(keyspace, key)
             if shard is None:
                 pieces.setdefault((None, keyspace), []).append(i)
@@ -497,3 +498,11 @@ class PendingBatch(Retried):
         if batch.atomic or len(groups) == 1:
             return [(groups[0] if len({*groups}) == 1 else None, self)]
         return [(id, self.select(positions)) for (id, _), positions in pieces.items()]
+
+    def _is_in_one_shard(self, map: ShardMap) -> bool:
+        """Return True only if one shard has all keys. Two look-ups then route the beat of a session."""
+        keys, known = self.batch.keys, map.keyspaces.get(self.keyspace)
+        if len(keys) < 3 or self.batch.keyspaces or known is None or known.policy != "range":
+            return False
+        first = map.shard_of(self.keyspace, min(keys))
+        return first is not None and first is map.shard_of(self.keyspace, max(keys))
