@@ -358,7 +358,7 @@ class Cluster:
 
     def _is_idle(self, view: ClusterView) -> bool:
         """Return whether the coordinator has seen the load end. A fading or unmeasured load can still cause moves."""
-        sessions = [p.machine for p in self.peers.values() if isinstance(p.machine, Session)]
+        sessions = [p.machine for p in self.peers.values() if p.alive and isinstance(p.machine, Session)]
         if view.knobs.balance_load_min == 1 and any(s.timers.items() for s in sessions):
             return False  # A client is still resolving unfinished writes.
         unknown = 0 if view.knobs.balance_load_min > 1 else view.knobs.balance_load_min

@@ -47,13 +47,15 @@ def for_locks(shape: Shape, world: World) -> Shape:
         own._replace(bounds=[*bounds, *own.bounds], groups=[*random.choices(own.groups, k=len(bounds)), *own.groups])
         for own in shape.layouts
     ]
-    knobs = replace(shape.knobs, starts_in_oldest_format=False)
+    # With room for only a few unflushed writes, the refreshes of the waiters would overload a healed cluster for ever.
+    knobs = replace(shape.knobs, starts_in_oldest_format=False, unflushed_bytes_max=1_000_000)
     safety_ns = max(shape.safety_ns, 9 * SECOND_NS // shape.haste)
     shape = replace(shape, layouts=layouts, knobs=knobs, safety_ns=safety_ns, clients=1, doomed="")
+    shape = replace(shape, off="")  # a clock that is weeks ahead would keep the keys of the dead for weeks
     if random.random() < 0.7:  # few holders get a turn in a cluster that keeps failing
         shape = replace(shape, loss=shape.loss / 10, slowness=shape.slowness / 10, aim=0.0)
         shape = replace(shape, fault_interval_ns=5 * shape.fault_interval_ns, moves_ms=10 * shape.moves_ms)
-    return shape if random.random() < 0.3 else replace(shape, has_skew=False, has_drift=False, off="")
+    return shape if random.random() < 0.3 else replace(shape, has_skew=False, has_drift=False)
 
 
 class LockUsers:

@@ -74,7 +74,6 @@ class SimulatedPort:
 
     def kill(self) -> None:
         self.process.crash()
-        self._session.close("it was killed")
         for routine in self._routines:
             if routine.awaited is None:
                 routine.work.close()  # it has not begun
