@@ -139,13 +139,11 @@ class Replica:
             if members < needed:
                 level = "quorum"
                 mark_quorum_only(reply, f"ALL requires {needed} members; the group has {members}")
-        if level == "one" and b.PURGE in request.batch.kinds:
-            level = "quorum"  # reads see only committed purges (E1)
-        if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
-            # A refusal reveals data, which has to be committed first (R5).
+        if level == "one" and (applied_count(reply.outcomes) < len(reply.outcomes) or b.PURGE in request.batch.kinds):
+            # A refusal reveals data, which has to be committed first (R5). Reads see only committed purges (E1).
             silent = log.progress.silent_members(log.now_ns) if log.progress else []
             if silent and not request.batch.atomic:
-                mark_unconfirmed(reply, silent)  # other callers' writes in the batch go on
+                mark_unconfirmed(reply, request.batch.kinds, silent)  # other callers' writes in the batch go on
             else:
                 level = "quorum"
         if is_appended:

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bus_kv.core.machine import Span
 from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown
-from bus_kv.protocol.batch import APPLIED, REFRESHED, Batch, BatchReply, Version
+from bus_kv.protocol.batch import APPLIED, PURGE, REFRESHED, Batch, BatchReply, Version
 from bus_kv.protocol.codec import Codec
 from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.requests import ShardRequest
@@ -108,8 +108,9 @@ def mark_quorum_only(reply: BatchReply, reason: str) -> BatchReply:
     return reply
 
 
-def mark_unconfirmed(reply: BatchReply, missing: list[str]) -> None:
-    """Report OUTCOME_UNKNOWN for each operation that changed nothing, while the group cannot commit that result."""
-    text = f"an operation that changes nothing needs a majority (missing: {', '.join(missing)})"
+def mark_unconfirmed(reply: BatchReply, kinds: bytes, missing: list[str]) -> None:
+    """Report OUTCOME_UNKNOWN for each purge and each operation that changed nothing, while the group cannot commit."""
+    text = f"a purge or an operation that changes nothing needs a majority (missing: {', '.join(missing)})"
     failure = OutcomeUnknown(f"{text}; send it again with the same request_id").to_body()
-    reply.failures |= {i: failure for i, outcome in enumerate(reply.outcomes) if outcome not in APPLIED}
+    results = enumerate(zip(kinds, reply.outcomes, strict=False))
+    reply.failures |= {i: failure for i, (kind, outcome) in results if kind == PURGE or outcome not in APPLIED}
