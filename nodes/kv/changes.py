@@ -77,13 +77,14 @@ class Changes:
 
     def _read_disk(self, read: Read, segments: list[Segment], after: Version) -> None:
         store, mark, losses = self._store, self._store.flusher.end, self._store.ranges.losses
-        flushed, unflushed_purges = store.flusher.mark, store.purges.applied
+        flushed = store.flusher.mark
 
         def on_flushed() -> None:
             for respond in self._waiting.pop(read):
                 self.read(read, respond)
 
         def on_rows(page: OplogPage | Failed) -> None:
+            store.purges.reading.remove((flushed.epoch, flushed.last))
             result: KeyChanges | BusKVError
             if isinstance(page, Failed):
                 result = store.unavailable(page.reason)
@@ -93,7 +94,7 @@ class Changes:
                 forgotten, rows = page
                 reached = rows[-1][:2] if query.goes_on(rows) else query.last
                 missing = _missing(read, segments, mark, forgotten)
-                result = missing or _reply(store, read, segments, without_purged(rows, unflushed_purges), reached)
+                result = missing or _reply(store, read, segments, rows, reached)
             for respond in self._waiting.pop(read):
                 respond(result)
 
@@ -111,6 +112,7 @@ class Changes:
             values=not read.keys_only,
             details=read.details,
         )
+        store.purges.reading.append((flushed.epoch, flushed.last))
         store.query_disk(query, on_rows)
 
 

@@ -16,8 +16,9 @@ class Purges:
         self.newest = newest
         """`Mark.purged` at the last applied entry."""
         self.applied: dict[bytes, Version] = {}
-        """The last purge of each key whose earlier writes the disk or the watch buffer may still return. `forget`
-        replaces the dictionary, so a read that waits for the disk can keep the old one."""
+        """The last purge of each key whose earlier writes the disk or the watch buffer may still return."""
+        self.reading: list[Version] = []
+        """For each watch's read that waits for the disk, the position of the last flush before it."""
         self.logged: dict[bytes, Version] = {}
         """The last purge of each key that this backup has logged. The primary may have acknowledged it already."""
         self._flushed: Version = (0, 0)
@@ -31,9 +32,9 @@ class Purges:
             self.applied[key] = self.newest = version
 
     def forget(self, flushed: Version, buffered_after: Version) -> None:
-        """Drop the purges that the disk knows, unless the watch buffer has earlier writes."""
+        """Drop the purges that the disk knows, unless the watch buffer or a read may have earlier writes."""
         if flushed != self._flushed:
-            self._flushed, needed_after = flushed, min(flushed, buffered_after)
+            self._flushed, needed_after = flushed, min(flushed, buffered_after, *self.reading)
             self.applied = {key: version for key, version in self.applied.items() if version > needed_after}
             self.logged = {key: version for key, version in self.logged.items() if version > flushed}
 

@@ -6,17 +6,18 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import KeptVersions
+from bus_kv.core.disk import ChangesRead, KeptVersions, Origin
 from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.commands import INCR
 from bus_kv.protocol.messages.watch import KeyChanges
 from bus_kv.protocol.watch import Read, Segment
+from nodes.kv.changes import Changes
 from nodes.kv.request import Request
 from tests.support.maps import PREFIX, WHOLE
 from tests.support.store import OnDisk
-from tests.support.trio import Trio, calling
+from tests.support.trio import SECOND_NS, Trio, calling
 
 
 def purge(key: bytes) -> Batch:
@@ -63,6 +64,42 @@ def test_a_purge_at_one_waits_for_a_majority() -> None:
     assert not replies
     trio.settle()
     assert replies
+
+
+def test_without_a_majority_a_purge_at_one_fails_alone() -> None:
+    """A gateway gathers the writes of many callers in one batch."""
+    trio = Trio()
+    trio.serve()
+    trio.now_ns += 60 * SECOND_NS
+    replies: Any = trio._submit("n1", Batch(bytes([b.PUT, b.PURGE]), [b"a", b"k"], [b"1", None], consistency="one"))
+    trio.fsync("n1")
+    assert [{i: failure["code"] for i, failure in reply.failures.items()} for reply in replies] == [
+        {1: "OUTCOME_UNKNOWN"}
+    ]
+
+
+def test_a_slow_read_of_the_oplog_gives_no_value_that_was_purged_meanwhile() -> None:
+    """The purge has left the buffer and the backlog before the disk answers. A later request shares the read."""
+    alone, replies = OnDisk({}, watch_buffer_bytes=1), list[Any]()
+    alone.store._origins = (Origin(WHOLE[0], WHOLE[1], 0, (0, 0), (0, 0)),)
+    alone.store.recent.keep((1, 0), 0)
+    changes = Changes(alone.store)
+    read = Read("g1", (Segment(WHOLE[0], WHOLE[1], (0, 0, 0)),), (b"", None), False, 10, False, False)
+    alone.put(PREFIX + b"k", b"secret")
+    alone.flush()
+    changes.read(read, replies.append)
+    query, on_rows = alone.asked.pop()
+    assert isinstance(query, ChangesRead)
+    rows = alone.disk.answer(query).result
+    for key in (b"other", b"k"):
+        alone.do(Batch(bytes([b.PURGE]), [PREFIX + key]))
+        alone.flush()
+    changes.read(read, replies.append)
+    on_rows(rows)
+    assert [reply.changes for reply in replies] == [[], []]
+    alone.put(PREFIX + b"k", b"new")
+    alone.flush()
+    assert not alone.store.purges.applied
 
 
 def test_a_backup_that_has_logged_a_purge_gives_no_earlier_value_to_a_watch() -> None:
