@@ -49,7 +49,7 @@ def for_locks(shape: Shape, world: World) -> Shape:
     ]
     # With room for only a few unflushed writes, the refreshes of the waiters would overload a healed cluster for ever.
     knobs = replace(shape.knobs, starts_in_oldest_format=False, unflushed_bytes_max=1_000_000)
-    safety_ns = max(shape.safety_ns, 9 * SECOND_NS // shape.haste)
+    safety_ns = max(shape.safety_ns, 4 * SECOND_NS // shape.haste)
     shape = replace(shape, layouts=layouts, knobs=knobs, safety_ns=safety_ns, clients=1, doomed="")
     shape = replace(shape, off="")  # a clock that is weeks ahead would keep the keys of the dead for weeks
     if random.random() < 0.7:  # few holders get a turn in a cluster that keeps failing
@@ -68,7 +68,7 @@ class LockUsers:
         self._holders: dict[SimulatedPort, Contender] = {}
         self._tokens: set[int] = set()
         self._started = self._working = self._ids = 0
-        self._is_healed = self._is_stopped = False
+        self._is_stopped = False
         if is_used:
             for has_session in [True] + [False] * CONTENDERS:
                 self._start(has_session)
@@ -92,7 +92,7 @@ class LockUsers:
         self._world.after(self._time_ns(3), self._strike)
 
     def _strike(self) -> None:
-        if self._is_healed:
+        if self._is_stopped:
             return
         random = self._random
         port = random.choice(random.choice([[*self._holders] or self._ports, self._ports]))
@@ -113,20 +113,16 @@ class LockUsers:
 
     def _aim(self, port: SimulatedPort, chance: float) -> None:
         """Perhaps pause the process just after it has sent what it is sending."""
-        if not self._is_healed and self._random.random() < chance:
+        if not self._is_stopped and self._random.random() < chance:
             self._world.after(TURN_NS[1] + 1, partial(port.process.pause, self._time_ns(2.5)))
 
     def _mend(self, port: SimulatedPort) -> None:
         port.process.cut_in = port.process.cut_out = False
 
-    def heal(self) -> None:
-        self._is_healed = True
-        for port in self._ports:
-            self._mend(port)
-
     def drain(self, deadline_ns: int) -> None:
-        """Let every waiter have its turn, and the keys of the dead expire."""
+        """Strike only the clients for a while. Then let every waiter have its turn, and the keys of the dead expire."""
         if self._is_used:
+            self._world.run_until(self._world.now_ns + 20 * self._ttl_ms * MILLISECOND_NS)
             self._is_stopped = True
             self._world.poll_until(deadline_ns, lambda: not self._working)
             if self._working:

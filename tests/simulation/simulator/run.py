@@ -135,7 +135,6 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
         disaster.recover()
         world.run_until(world.now_ns + 2 * shape.safety_ns)
     faults.heal()
-    lock_users.heal()
     if faults.needs_recovery:
         disaster.recover_minority()
     spare.has_ended = deletions.has_ended = True
