@@ -21,7 +21,10 @@ TTL_MS_MIN = 100
 LOCK_BEAT, SESSION_BEAT = 1 / 4, 1 / 3
 """Time between beats, as a share of the TTL. A session has many keys, so it trades some margin for cost."""
 RETRY = 0.1
-"""Time after which a beat without success is followed by another one."""
+"""Time after which a beat without success is followed by another one. A keeper of several keys that has no reply yet
+waits for a whole beat, because its retries could keep a slow cluster overloaded."""
+GRID = 0.01
+"""Beats are due at multiples of this time. So those of one machine leave together, and share an entry and an fsync."""
 TRUSTED = 0.9
 """The share of the TTL that the holder relies on. The rest allows for the rates of clocks, and for stopping."""
 
@@ -80,7 +83,7 @@ class Keeper:
         while self.versions and not self.why_ended():
             now_ns = self._port.now_ns()
             if now_ns >= self._due_ns:
-                self._due_ns = self._after(now_ns, RETRY)
+                self._due_ns = self._after(now_ns, self._beat if len(self.versions) > 1 else RETRY)
                 self._port.spawn(self._refresh())
             # Nothing wakes this loop, so it looks in time for a beat that a put has brought forward.
             await self._port.sleep(min(self._due_ns, self._deadline_ns, self._after(now_ns, RETRY)) - now_ns)
@@ -101,10 +104,12 @@ class Keeper:
             if not isinstance(outcome, BusKVError) or self.versions.get(key) != version:
                 continue
             is_whole, self._last_failure = False, f" ({outcome.message})"
+            self._due_ns = min(self._due_ns, self._after(sent_ns, RETRY))
             if isinstance(outcome, PreconditionFailed) and key not in self._writing:
                 self.end(f"the key {key.decode(errors='replace')!r} has expired, or was changed by someone else")
         if is_whole and refreshes and sent_ns >= self._sent_ns and not self.why_ended():
-            self._sent_ns, self._due_ns, self._last_failure = sent_ns, self._after(sent_ns, interval), ""
+            due_ns = self._after(sent_ns, interval)
+            self._sent_ns, self._due_ns, self._last_failure = sent_ns, due_ns - due_ns % self._after(0, GRID), ""
         return outcomes[len(refreshes) :]
 
     # ---- changes; one at a time ----

@@ -11,6 +11,7 @@ A gateway gathers the writes of many clients into one batch, which then has a co
 from __future__ import annotations
 
 import re
+import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -18,7 +19,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property, lru_cache
 from hashlib import blake2b
-from itertools import repeat
+from itertools import repeat, starmap
 from operator import lt
 from typing import Any, Final, NotRequired, TypeAlias, TypedDict
 from zlib import crc32
@@ -251,15 +252,33 @@ class Batch:
             "traces": self.traces,
             "keyspaces": self.keyspaces,
         }
+        if self.kinds[:1] == _REFRESH and (packed := _packed_refreshes(self)):
+            fields |= {"conditions": packed, "ttls_ms": self.ttls_ms[0]}
         body = {name: value for name, value in fields.items() if value or value == 0}
         if self.clients:
             body["clients"] = self.clients
-            if len(self.ttls_ms) == len(self.keys):  # a plain column is several times cheaper than pairs
+            if (
+                len(self.ttls_ms) == len(self.keys) and type(body["ttls_ms"]) is list
+            ):  # a plain column is several times cheaper than pairs
                 body["ttls_ms"] = [*map(self.ttls_ms.get, range(len(self.keys)))]
         body["consistency"] = self.consistency
         if self.atomic:
             body["atomic"] = True
         return encode_cbor(body)
+
+
+_REFRESH, _VERSION = bytes([REFRESH]), struct.Struct("<IQ")
+
+
+def _packed_refreshes(batch: Batch) -> bytes:
+    """Return the packed versions of a batch that has only refreshes with one TTL, or else b"". Pairs cost far more."""
+    count, versions = len(batch.keys), [*map(batch.conditions.get, range(len(batch.keys)))]
+    if batch.kinds.count(REFRESH) < count or len(batch.ttls_ms) < count or len({*batch.ttls_ms.values()}) > 1:
+        return b""
+    try:
+        return b"".join(starmap(_VERSION.pack, versions))  # type: ignore[arg-type]
+    except (struct.error, TypeError):  # a version that no key has
+        return b""
 
 
 def joined(*batches: Batch) -> Batch:
@@ -305,6 +324,7 @@ def split_batch(batch: Batch, bytes_max: int) -> list[Batch]:
 
 
 DIGEST_BYTES = 4
+_ODD = 0x9E3779B1
 
 
 def digests(batch: Batch) -> bytes:
@@ -313,10 +333,15 @@ def digests(batch: Batch) -> bytes:
     if None in batch.values:
         values = [value or b"" for value in batch.values]
     sums = array("I", map(crc32, values, map(crc32, batch.keys, batch.kinds)))
+    kinds, ttls_ms = batch.kinds, batch.ttls_ms
     for i, condition in batch.conditions.items():
-        sums[i] = crc32(repr(condition).encode(), sums[i])
-    for i, ttl_ms in batch.ttls_ms.items():
-        sums[i] = crc32(b"%d" % ttl_ms, sums[i])
+        if kinds[i] == REFRESH and condition:  # most operations with a condition are refreshes, so format no text
+            sums[i] = (sums[i] + condition[1] + _ODD * (condition[0] + _ODD * ttls_ms[i])) & 0xFFFFFFFF
+        else:
+            sums[i] = crc32(repr(condition).encode(), sums[i])
+    for i, ttl_ms in ttls_ms.items():
+        if kinds[i] != REFRESH:
+            sums[i] = crc32(b"%d" % ttl_ms, sums[i])
     return sums.tobytes()
 
 
@@ -355,6 +380,11 @@ def decode_batch(body: bytes) -> Batch:
     fields = decode_cbor(body)
     if not fields.keys() <= _FIELDS:
         raise MalformedRequest(f"unknown field {min(map(str, fields.keys() - _FIELDS))} in batch")
+    if type(packed := fields.get("conditions")) is bytes and packed:
+        count, rest = divmod(len(packed), _VERSION.size)
+        _require(not rest and fields.get("kinds") == _REFRESH * count, "packed conditions do not match refreshes")
+        fields["conditions"] = enumerate(_VERSION.iter_unpack(packed))
+        fields["ttls_ms"] = dict.fromkeys(range(count), fields.get("ttls_ms"))
     if "clients" in fields and type(ttls_ms := fields.get("ttls_ms")) is list and {*map(type, ttls_ms)} == {int}:
         fields["ttls_ms"] = enumerate(ttls_ms)
     for name in ("conditions", "ttls_ms"):
@@ -546,7 +576,7 @@ def _check_sparse(batch: Batch, count: int) -> None:
     for i, condition in batch.conditions.items():
         if type(i) is not int or not 0 <= i < count or batch.kinds[i] == GET:
             raise MalformedRequest("a condition must belong to a write")
-        if condition is not None:
+        if condition is not None and type(condition) is not tuple:  # a tuple comes from this process or is unpacked
             batch.conditions[i] = as_version(condition)
     if CHECK in batch.kinds:
         checks = [i for i, kind in enumerate(batch.kinds) if kind == CHECK]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any, NamedTuple
 
 from bus_kv.errors import MalformedRequest
@@ -17,6 +18,7 @@ from bus_kv.protocol.batch import (
     check_logged,
     decode_batch,
     expiries_ms,
+    expiry_ms,
 )
 from bus_kv.protocol.codec import Difference, TraceContext, shaped
 from bus_kv.protocol.commands import RETURNS_VALUE
@@ -79,6 +81,11 @@ def follow_refreshes(extended: dict[bytes, int], logged: LoggedBatch) -> None:
     batch = logged.batch
     if REFRESHED not in logged.outcomes and extended.keys().isdisjoint(batch.keys):
         return
+    if logged.outcomes.count(REFRESHED) == len(batch.keys) and len(ttls_ms := {*batch.ttls_ms.values()}) == 1:
+        until_ms = expiry_ms(ttls_ms.pop(), logged.time_ms)
+        if max(map(extended.get, batch.keys, repeat(0))) <= until_ms:  # the beat of a session
+            extended.update(dict.fromkeys(batch.keys, until_ms))
+            return
     for key, outcome, at_ms in zip(batch.keys, logged.outcomes, expiries_ms(batch, logged.time_ms), strict=True):
         if outcome in APPLIED:
             extended.pop(key, None)

@@ -167,12 +167,13 @@ class Table:
 
     def refresh(self, extended: dict[bytes, int], position: Version) -> None:
         """Apply the `logged_refreshes` of the entry that ends at `position`, after its writes."""
-        index, hot, self.refreshed = self._index, self.hot, position
+        index, pending, hot = self._index, self._index.extended, self.hot
+        self.refreshed = position
         for key, at_ms in extended.items():
-            if at_ms > index.extended.get(key, 0):
-                index.extended[key] = at_ms
-                if record := hot.get(key):
-                    hot[key] = extend(record, at_ms)
+            if at_ms > pending.get(key, 0):
+                pending[key] = at_ms
+                if (record := hot.get(key)) and (record[3] or NEVER_MS) < at_ms:
+                    hot[key] = record[0], record[1], record[2], at_ms
         index.note_refreshed(extended, position)
         # The disk may give an unindexed key its old TTL, so such a key stays.
         excess = len(index.extended) - self._hot_bytes_max // RECORD_BYTES

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -12,6 +13,7 @@ from bus_kv.errors import MalformedRequest, PreconditionFailed
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes, joined
+from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, Step
@@ -110,6 +112,33 @@ def test_an_incomplete_or_atomic_refresh_is_refused(change: dict[str, Any]) -> N
         setattr(batch, name, value)
     with pytest.raises(MalformedRequest):
         b.check_batch(batch, Sizes(1 << 20))
+
+
+@pytest.mark.parametrize("last", [(1, 30), (2**40, 1)])
+@pytest.mark.parametrize("clients", [[], ["a", "b"] * 15])
+def test_a_beat_is_decoded_as_it_was_sent(last: b.Version, clients: list[str]) -> None:
+    batch = refreshing(KEYS, 5)
+    batch.conditions[29] = last
+    if clients:
+        batch.client, batch.clients, batch.numbers = "", clients, [*batch.numbers]
+    decoded = b.decode_batch(batch.encode())
+    b.check_batch(decoded, Sizes(1 << 20))
+    assert decoded == batch
+
+
+@pytest.mark.parametrize(
+    "change", [{"conditions": b"x"}, {"conditions": bytes(24)}, {"kinds": b"\1"}, {"ttls_ms": [1]}, {"ttls_ms": None}]
+)
+def test_a_damaged_beat_is_refused(change: dict[str, Any]) -> None:
+    fields = decode_cbor(refreshing(KEYS[:1], 5).encode())
+    with pytest.raises(MalformedRequest):
+        b.check_batch(b.decode_batch(encode_cbor(fields | change)), Sizes(1 << 20))
+
+
+@pytest.mark.parametrize("change", [{"conditions": {0: (1, 2)}}, {"conditions": {0: (2, 1)}}, {"ttls_ms": {0: 6}}])
+def test_another_refresh_under_a_used_id_is_refused(alone: Alone, change: dict[str, Any]) -> None:
+    alone.do(first := refreshing(KEYS[:1], 5))
+    assert alone.do(replace(first, **change)).failures[0]["code"] == "MALFORMED_REQUEST"
 
 
 def test_a_refresh_reads_no_value_and_survives_an_older_page_of_keys() -> None:
