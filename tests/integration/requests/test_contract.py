@@ -192,7 +192,8 @@ async def test_a_refresh_extends_a_ttl_and_leaves_no_trace(bus: Bus, key: str, c
     assert_failure(await bus.ask("txn", ops=ops), "MALFORMED_REQUEST", 400, says="send it separately")
     await bus.ok("delete", key=key)
     assert_failure(await bus.ask("refresh", codec=codec, **refresh), "PRECONDITION_FAILED", 412, says="absent")
-    told = await bus.ok("changes", key=key, cursor=cursor, wait_ms=5000)
+    while not (told := await bus.ok("changes", key=key, cursor=cursor, wait_ms=5000))["changes"]:
+        cursor = told["cursor"]
     assert [change["op"] for change in told["changes"]] == ["delete"]
 
 
