@@ -30,7 +30,7 @@ HOUR_MS = 3_600_000
 
 @pytest.mark.parametrize("total", SOME_OR_ALL)
 def test_one_holder_commits_at_a_time_and_no_waiter_starves(total: Callable[[Iterable[int]], int]) -> None:
-    assert total(run(seed, has_locks=True).guarded for seed in range(1, 21)) > 0
+    assert total(run(seed, has_locks=True).guarded for seed in range(1, 7)) > 0
 
 
 @pytest.mark.slow

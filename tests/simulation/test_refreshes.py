@@ -1,4 +1,4 @@
-"""The simulator's checks catch planted bugs of the refresh (R14, B8)."""
+"""Refreshes hold under the faults of the simulator, and its checks catch planted bugs (R14, B8)."""
 
 from __future__ import annotations
 
@@ -10,9 +10,15 @@ from nodes.kv import store
 from nodes.kv.index import Index
 from nodes.kv.refresh import ExpiriesAtCuts
 from tests.simulation.planted.search import expect_violation
+from tests.simulation.simulator.run import run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+
+@pytest.mark.slow
+def test_no_refresh_is_lost_and_each_cut_has_its_ttls() -> None:
+    assert sum(run(seed, has_cuts=True, has_refreshes=True).cuts for seed in range(1, 5)) > 0
 
 
 def backups_ignore_refreshes(patch: pytest.MonkeyPatch) -> None:
@@ -56,4 +62,4 @@ def test_the_check_catches_a_planted_bug(
     plant: Callable[[pytest.MonkeyPatch], None], promise: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    expect_violation(plant, promise, has_cuts=promise == "B8")
+    expect_violation(plant, promise, has_cuts=promise == "B8", has_refreshes=True)

@@ -50,7 +50,7 @@ def release_deletes_any_holder(patch: pytest.MonkeyPatch) -> None:
 def time_counts_from_the_reply(patch: pytest.MonkeyPatch) -> None:
     _rewrite(patch, Contender, "_confirm", ("version, sent_ns)", "version, self._port.now_ns())"), ("// 2", "* 1000"))
     _rewrite(patch, Keeper, "put", ("outcome.version, sent_ns)", "outcome.version, self._port.now_ns())"))
-    _rewrite(patch, Keeper, "_send", ("= sent_ns, self._after", "= self._port.now_ns(), self._after"))
+    _rewrite(patch, Keeper, "_send", ("= sent_ns, due_ns", "= self._port.now_ns(), due_ns"))
 
 
 def trusted_past_the_ttl(patch: pytest.MonkeyPatch) -> None:

@@ -45,16 +45,17 @@ class Reading(NamedTuple):
 
 
 class Refreshes:
-    def __init__(self, cluster: Cluster, history: list[Call]) -> None:
+    def __init__(self, cluster: Cluster, history: list[Call], is_enabled: bool) -> None:
         self._world, self._cluster, self._history = cluster.world, cluster, history
-        self._random = cluster.world.random(NAME)
-        self._process = cluster.start_client(NAME, self._done)
-        self.stopped = False
+        self.stopped = not is_enabled
         self._acknowledged: list[Version] = []
         self._own: dict[Key, Version] = {}
         self._readings: list[Reading] = []
         self._last_cut: dict[str, Sequence[Segment]] = {}
-        self._refresh()
+        if is_enabled:
+            self._random = cluster.world.random(NAME)
+            self._process = cluster.start_client(NAME, self._done)
+            self._refresh()
 
     @property
     def _session(self) -> Session:
@@ -80,6 +81,8 @@ class Refreshes:
 
     def read_at(self, keyspace: str, segments: Sequence[Segment]) -> None:
         """Read what was refreshed since the last cut that was passed here."""
+        if self.stopped:
+            return
         since, self._last_cut[keyspace] = self._last_cut.get(keyspace, ()), segments
         for start, end, point in divided(segments, [segment.start for segment in since]):
             after = (since and point_at(since, start)) or BEGINNING

@@ -86,6 +86,7 @@ def run(
     has_watchers: bool = False,
     has_cuts: bool = False,
     has_locks: bool = False,
+    has_refreshes: bool = False,
 ) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
@@ -96,16 +97,25 @@ def run(
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(patch.object(module, name, getattr(module, name) // shape.haste))
-            return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks)
+            return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks, has_refreshes)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
         modes = {"--disaster": has_disaster, "--watch": has_watchers, "--cuts": has_cuts, "--locks": has_locks}
+        modes["--refresh"] = has_refreshes
         flags = " ".join(flag for flag, is_set in modes.items() if is_set)
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has_cuts: bool, has_locks: bool) -> Result:
+def _run(
+    world: World,
+    shape: Shape,
+    has_disaster: bool,
+    has_watchers: bool,
+    has_cuts: bool,
+    has_locks: bool,
+    has_refreshes: bool,
+) -> Result:
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -124,7 +134,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has
     faults.begin()
     upgrading = Upgrade(cluster)
     watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
-    refreshes = Refreshes(cluster, history)
+    refreshes = Refreshes(cluster, history, has_refreshes)
     cuts = Cuts(cluster, has_cuts, refreshes)
     lock_users = LockUsers(cluster, has_locks)
     world.run_until(world.now_ns + shape.safety_ns)
