@@ -66,7 +66,10 @@ class Pauses(TimedComponent):
         if pause.point is None:
             pause.point = (*pause.replica.log.last, pause.ranges_version)
             pause.until_ns = self._node.now_ns + self._lease_ns
-            pause.replica.store.hold_back(lambda batch: not batch.is_read)
+            store = pause.replica.store
+            store.hold_back(lambda batch: not batch.is_read)
+            store.at_cuts.awaited.append(pause.point[:2])  # now, because keys go on expiring during the pause
+            store.at_cuts.on_applied(store.applied)
             self.timers.start(request.group, pause.until_ns)
         reply(Stopped())
 
@@ -80,10 +83,7 @@ class Pauses(TimedComponent):
         if point is None:
             reply(Refused("it has not stopped"))
         else:
-            store = pause.replica.store
-            store.at_cuts.awaited.append(point[:2])
-            store.at_cuts.on_applied(store.applied)
-            resumed = Resumed(point, store.ranges.end, node.map.map_version)
+            resumed = Resumed(point, pause.replica.store.ranges.end, node.map.map_version)
 
             def on_confirmed(error: BusKVError | None) -> None:
                 reply(resumed if error is None else Refused(error.message.partition(";")[0]))

@@ -21,6 +21,11 @@ def test_no_refresh_is_lost_and_each_cut_has_its_ttls() -> None:
     assert sum(run(seed, has_cuts=True, has_refreshes=True).cuts for seed in range(1, 5)) > 0
 
 
+@pytest.mark.slow
+def test_a_cut_has_the_ttl_of_a_key_that_expires_during_its_pause() -> None:
+    run(51156, has_cuts=True, has_refreshes=True)
+
+
 def backups_ignore_refreshes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(store, "logged_refreshes", lambda _batches: {})
 
