@@ -314,8 +314,10 @@ async def test_limits_need_format_2(nats_url: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_limits_outlast_a_split_and_hold_without_a_coordinator(nats_url: str, tmp_path: Path) -> None:
+    # A node ignores the sizes in a heartbeat that has crossed a new map, and waits for the next regular one.
+    knobs = KNOBS | {"heartbeat_interval_s": 1}
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=2, **KNOBS) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=3, groups=2, **knobs) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         space = await in_two_groups(db, quota_bytes=1000, default_ttl_ms=HOUR_MS)
