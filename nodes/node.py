@@ -27,7 +27,7 @@ from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
 from bus_kv.protocol.messages.events import decode_suspicion
 from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.requests import DataRequest, InfoRequest, SliceRequest, SqlRequest
+from bus_kv.protocol.requests import DataRequest, InfoRequest, RoutedRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_clusters, changed_records
 from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS, decode_request, parse_request
@@ -36,6 +36,7 @@ from nodes.context import Component, Context, NodeConfig
 from nodes.dispatch import Dispatcher
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
+from nodes.gateway.unroutable import Unroutable, can_route
 from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
 from nodes.gateway.weights import Weights
@@ -97,6 +98,7 @@ class NodeMachine(Context):
         self.gateway.start_transaction = self._transactions.start
         self.gateway.start_alone = self._on_verb
         self._uploads = Uploads(self)
+        self._unroutable = Unroutable(self, self._map_reader)
         self._hand_overs = HandOvers(self)
         self._watches = Watches(self, self.requests)
         self.limits = Limits(self, self.beat)
@@ -125,6 +127,7 @@ class NodeMachine(Context):
             self.limits,
             self._transactions,
             self._uploads,
+            self._unroutable,
             self._subscriptions,
             self._hand_overs,
             self._watches,
@@ -387,10 +390,17 @@ class NodeMachine(Context):
             self._describe_cluster(request, scope, reply)
         elif isinstance(request, SliceRequest):
             self._slices.fetch(request, reply_to.codec, reply)
-        elif isinstance(request, ChangesRequest):
-            self._watches.start(request, reply_to)
         elif isinstance(request, SqlRequest):
             self.sql.start(request, reply_to.codec, reply, trace)
+        elif can_route(request, self.map) or not self.map.keyspaces:
+            self._route(request, scope, reply_to, trace)
+        else:
+            self._unroutable.hold(len(message.body), partial(self._route, request, scope, reply_to, trace), reply)
+
+    def _route(self, request: RoutedRequest, scope: SubjectScope | None, reply_to: ReplyTo, trace: str) -> None:
+        reply = partial(self.requests.send, reply_to)
+        if isinstance(request, ChangesRequest):
+            self._watches.start(request, reply_to)
         elif not isinstance(request, DataRequest) or request.piece is None:
             self.gateway.start(request, self.now_ns, reply, trace)
         elif whole := self._uploads.take(request, reply, scope.keyspace if scope else ""):

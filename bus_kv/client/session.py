@@ -87,6 +87,8 @@ class Session(Router):
         """Correlation of the map read in flight; -1 during the pause after a failed one."""
         self._map_retry_ns = 0
         self._accepts_cached_map = False
+        self._store_asked_ns = self._store_read_ns = -1
+        """The times up to which the read in flight, and the last completed one, return all changes of the map."""
 
     # ---- accepting operations ----
 
@@ -311,6 +313,7 @@ class Session(Router):
         """Read the shard map, unless a read is in progress."""
         if self._map_request is None:
             body = encode_cbor({"cached": True} if self._accepts_cached_map else {})
+            self._store_asked_ns = self._store_read_ns if self._accepts_cached_map else now_ns
             self._map_request = self._request(self._verb_subject("map", "", body), body)
             self._map_retry_ns = now_ns + self._knobs.client_attempt_ms * MILLISECOND_NS // 2
 
@@ -319,6 +322,9 @@ class Session(Router):
             self._accepts_cached_map = False
         if is_stale or from_store or now_ns - self._map_received_ns >= MAP_FRESH_NS:
             self.fetch_map(now_ns)
+
+    def _is_map_newer_than(self, began_ns: int) -> bool:
+        return self._store_read_ns >= began_ns
 
     def _on_map_reply(self, body: bytes | None, now_ns: int) -> None:
         try:
@@ -337,6 +343,7 @@ class Session(Router):
             is_newer = self.map is None or new.map_version > self.map.map_version
             # If this read brought nothing new, the next one bypasses the node's cache.
             self._map_received_ns, self._accepts_cached_map = now_ns, is_newer
+            self._store_read_ns = self._store_asked_ns
             if is_newer:
                 self.on_map(new, now_ns)
 

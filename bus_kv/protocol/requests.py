@@ -177,7 +177,9 @@ class SliceRequest:
 
 ShardRequest: TypeAlias = ScanRequest | HistoryRequest | ReceiptRequest | ImportRequest
 """Requests that a gateway forwards without batching."""
-Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
+RoutedRequest: TypeAlias = DataRequest | ShardRequest | ChangesRequest
+"""A request that a node passes to the groups of a keyspace."""
+Request: TypeAlias = RoutedRequest | SqlRequest | InfoRequest | SliceRequest
 
 
 # ---- the bodies that the Python client sends ----

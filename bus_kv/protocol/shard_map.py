@@ -305,6 +305,12 @@ class _Shards(dict[str, Shard]):
         return stretches
 
     @cached_property
+    def without_gaps(self) -> set[str]:
+        """The keyspaces in which every key has a shard."""
+        ordered = self.ordered.items()
+        return {name for name, (starts, own) in ordered if [*starts, None] == [b"", *[shard.end for shard in own]]}
+
+    @cached_property
     def by_group(self) -> dict[str, list[Shard]]:
         return _grouped((s.group, s) for _, shards in self.ordered.values() for s in shards)
 
@@ -384,6 +390,10 @@ class ShardMap:
 
     def shard_at(self, keyspace: str, position: bytes) -> Shard | None:
         return _owner(self._index.ordered.get(keyspace), position)
+
+    def has_shards_for(self, keyspaces: Sequence[str], keys: Sequence[bytes]) -> bool:
+        """Return whether each key has a shard in the keyspace at the same position."""
+        return self._index.without_gaps.issuperset(keyspaces) or all(map(self.shard_of, keyspaces, keys))
 
     def shard_ids(self, keyspace: str, keys: Sequence[bytes]) -> list[str]:
         """Return the id of each key's shard. Every key must have a shard."""

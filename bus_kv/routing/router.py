@@ -1,6 +1,6 @@
 """The router sends each operation to its group, and retries until the operation has an outcome.
 
-The client's `Session` and a node's `Gateway` are routers. The rules C1–C12 are in docs/invariants.md.
+The client's `Session` and a node's `Gateway` are routers. The rules C1–C14 are in docs/invariants.md.
 
 1. The session or the gateway appends operations to a lane. There is one lane per group, consistency level and kind.
 2. At the end of the turn, `send` turns the lanes into `PendingBatch`es and sends one message to each node.
@@ -486,16 +486,18 @@ class Router:
                 self._retry_later(piece, self._unavailable(group.id), now_ns)
 
     def _on_no_group(self, pending: PendingBatch, shards: ShardMap, now_ns: int) -> None:
-        """Fail a batch that no single group can execute. A client first makes sure that its map is current."""
+        """Fail a batch that no single group can execute. A client first makes sure that its map is current (C14)."""
+        began_ns = pending.deadlines_ns[-1] - pending.extra_time_ns - self.timeout_ns
         is_routed_by_keys = pending.query is None and not pending.only_group
         if is_routed_by_keys and all(map(shards.shard_of, pending.keyspaces, pending.batch.keys)):
             self._finish(pending, WrongShard("the keys are now in several groups; send it again"))
-        elif shards.keyspaces and (pending.attempts or self._is_gateway):
+        elif shards.keyspaces and self._is_map_newer_than(began_ns):
             unknown = [name for name in pending.keyspaces if name and name not in shards.keyspaces]
             self._finish(pending, no_keyspace(unknown[0]) if unknown else _no_shard())
         else:
             self._refresh_map(now_ns, from_store=True)
-            self._retry_later(pending, ShardUnavailable("no shards exist yet"), now_ns)
+            unread = "this client knows no such keyspace or shard, and cannot read the map; see `bus-kv doctor`"
+            self._retry_later(pending, ShardUnavailable(unread if shards.keyspaces else "no shards exist yet"), now_ns)
 
     # ---- timeouts and map changes; a silent primary is reported, and gets one batch at a time (C8) ----
 
@@ -604,6 +606,10 @@ class Router:
     @abstractmethod
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         """Read the map soon. `is_stale` says that a newer one exists; `from_store` rules out a cached one."""
+
+    @abstractmethod
+    def _is_map_newer_than(self, began_ns: int) -> bool:
+        """Return whether the map has every change that was stored before this time."""
 
     @abstractmethod
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:

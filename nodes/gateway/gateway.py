@@ -98,10 +98,9 @@ class Gateway(Router):
             scope = SubjectScope.parse(calls.scope) if calls.scope else None
             keyspace = scope.keyspace if scope else "default"
             columns, levels, codecs = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
-            keyspaces = {*columns.keyspaces}
             if scope is not None:
-                scope.check(keyspaces, has_writes=calls.verb != "get")
-            if not keyspaces <= node.map.keyspaces.keys():
+                scope.check({*columns.keyspaces}, has_writes=calls.verb != "get")
+            if not node.map.has_shards_for(columns.keyspaces, columns.keys):
                 raise no_keyspace("")
             if node.map.format < FORMAT:  # the primary would refuse the other writes of the batch too
                 require_kinds(node.map.format, bytes(columns.kinds))
@@ -295,6 +294,9 @@ class Gateway(Router):
 
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         self._node.fetch_map()
+
+    def _is_map_newer_than(self, began_ns: int) -> bool:
+        return True  # a request that the map could not route at its arrival has waited for a read (unroutable.py)
 
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
         return self._node.request_ids.take(count)

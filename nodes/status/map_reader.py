@@ -1,4 +1,4 @@
-"""Reads the map from its store: to refresh this node's copy, for a `map` request, a health check or an SQL query."""
+"""Reads the map from its store: to refresh this node's copy, for a health check, or for a request that needs it."""
 
 from __future__ import annotations
 

@@ -602,9 +602,12 @@ def test_a_stuck_group_does_not_block_other_groups_of_its_primary() -> None:
 
 def test_the_map_is_read_before_a_keyspace_is_reported_unknown() -> None:
     client = Client()
+    client.later(1)
     client.session.write(b.PUT, b"k", b"v", "put", client.now_ns, "young")
     (asked,) = client.sent()
     assert decode_cbor(asked.body) == {}
+    client.later(100)
+    assert not client.outcomes, "a slow read of the map is awaited"
     client.reply(asked, unshaped(shard_map(7).public()))
     client.later(100)
     assert isinstance(client.outcomes[0], KeyspaceUnknown)
