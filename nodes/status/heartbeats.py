@@ -39,8 +39,8 @@ class Presence(TimedComponent):
         super().__init__(node)
         self._on_unique = on_unique
         self._sent_ns = 0
-        self._has_joined = False
-        """Whether a map has listed this node since the process started."""
+        self._listed_after: tuple[int, int] | None = None
+        """The `lost_epochs` of the last map that has listed this process's node. Each restore changes them."""
         self._roll_beats: Beats = {}
         self._roll_callbacks: list[Callable[[Beats], None]] = []
 
@@ -122,20 +122,24 @@ class Presence(TimedComponent):
     # ---- removal from the cluster ----
 
     def on_map(self, map: ShardMap) -> None:
-        is_listed = self._node.config.id in map.nodes
-        if self._has_joined and not is_listed:
+        if self._node.config.id in map.nodes:
+            self._listed_after = map.lost_epochs
+        elif self._is_removed_in(map):
             self._node.fetch_map()  # any client can publish a map change, so check the store
-        self._has_joined |= is_listed
         self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS // 10)
 
     def on_stored(self, map: ShardMap) -> None:
         """Halt if the stored map confirms that an operator has removed this node."""
         node, id = self._node, self._node.config.id
-        if self._has_joined and id not in map.nodes and map.map_version >= node.map.map_version:
-            self._has_joined = False
+        if self._is_removed_in(map) and map.map_version >= node.map.map_version:
+            self._listed_after = None
             node.warn(f"node {id} is removed from the cluster; restart it to join again")
             self.leave()
             node.add_effect(Halt(0, "removed"))
+
+    def _is_removed_in(self, map: ShardMap) -> bool:
+        """A restored map may be from before this node joined. The node then joins again by its next heartbeat."""
+        return self._node.config.id not in map.nodes and map.lost_epochs == self._listed_after
 
     # ---- heartbeats ----
 

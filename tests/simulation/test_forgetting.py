@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import AppendCompleted, Publish, Received
+from bus_kv.core.machine import AppendCompleted, Halt, Publish, Received, Stored
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
@@ -24,7 +24,7 @@ from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.traces import Story
 from tests.simulation.simulator.world import SECOND_NS, Violation
-from tests.simulation.stage import request
+from tests.simulation.stage import Stage, request
 from tests.support.maps import EMPTY_MAP, a_configuration, a_group, a_map
 
 
@@ -433,6 +433,20 @@ def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_s
     assert (new is not lost) == is_restored
     if is_restored:
         assert new.map_version > remembered.map_version
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_node_that_a_restored_map_lacks_is_not_taken_for_a_removed_one(is_restored: bool) -> None:
+    """The node was silent during the restore, and only it remembered a map in which it had joined."""
+    stage = Stage(nodes=4)
+    stage.connect()
+    node, map = stage.cluster.peers["n4"].machine, stage.cluster.map()
+    assert isinstance(node, NodeMachine)
+    map = replace(map, nodes={id: map.nodes[id] for id in ("n1", "n2", "n3")}, map_version=map.map_version + 1000)
+    if is_restored:
+        map = replace(map, lost_epochs=(map.last_epoch, map.last_epoch + 1000))
+    node.step(Stored(0, 1, to_document(map)), node.now_ns)
+    assert (Halt(0, "removed") in node.take_ready(node.now_ns).effects) != is_restored
 
 
 def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None:
