@@ -86,6 +86,8 @@ def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
     versions = [b.map_version for id, b in view.beats.items() if id not in view.down]
     if newest is None or newest.map_version < max(versions, default=0) or view.has_several_clusters:
         return None
+    if not newest.keyspaces and view.is_behind(newest):
+        return None  # a new node's empty map would replace the real one, which only nodes that are down have
     is_lost = not old.map_version and (view.work.layout_due or newest.nodes.keys() <= view.beats.keys())
     return newest if view.requests.restore or (is_lost and _is_confirmed_latest(newest, view)) else None
 

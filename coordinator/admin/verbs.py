@@ -480,6 +480,9 @@ class Admin:
                 "the nodes belong to different clusters: stop those of the wrong one, then restart "
                 f"all coordinators ({ids})"
             )
+        holders = {node for node, beat in self._view.beats.items() if beat.map_version}
+        if holders and holders <= self._view.down and not (self._view.memory.newest or map).keyspaces:
+            raise ShardUnavailable(f"all nodes that have the map are down: start one of {', '.join(sorted(holders))}")
         self._view.requests.restore = True
 
         def withdraw() -> None:

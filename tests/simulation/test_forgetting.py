@@ -449,6 +449,14 @@ def test_a_node_that_a_restored_map_lacks_is_not_taken_for_a_removed_one(is_rest
     assert (Halt(0, "removed") in node.take_ready(node.now_ns).effects) != is_restored
 
 
+def test_an_operator_cannot_restore_the_empty_map_of_a_new_node() -> None:
+    """The other nodes would adopt it when they return, and no copy of the real map would be left."""
+    view = restoring_view(rolled_back_map()[0], ("n2", 5, "t5"))
+    view.beats["n4"], view.memory.newest = Heartbeat("n4", "i4", (1, "r"), map_version=0), EMPTY_MAP
+    view.down = {"n2"}
+    assert next_map(EMPTY_MAP, view, Knobs(), lambda: "nonce") is EMPTY_MAP
+
+
 def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None:
     """Otherwise an empty group would replace the data."""
     early = a_map(version=2, keyspaces={})

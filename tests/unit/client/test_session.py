@@ -609,7 +609,7 @@ def test_the_map_is_read_before_a_keyspace_is_reported_unknown() -> None:
     client.later(100)
     assert not client.outcomes, "a slow read of the map is awaited"
     client.reply(asked, unshaped(shard_map(7).public()))
-    client.later(100)
+    client.later(Knobs().client_pause_ms_max)
     assert isinstance(client.outcomes[0], KeyspaceUnknown)
 
 

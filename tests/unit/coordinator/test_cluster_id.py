@@ -54,6 +54,13 @@ def test_a_coordinator_ignores_another_cluster(is_heard_first: bool) -> None:
     assert sum(isinstance(e, Warn) and "n9" in e.message for e in coordinator.effects) == 1
 
 
+def test_a_restore_names_the_nodes_to_start_if_all_that_have_the_map_are_down() -> None:
+    coordinator = Coordinator(None)
+    coordinator.hear(Heartbeat("n1", "i", (1, "r"), map_version=5, leaving=True).encode())
+    coordinator.hear(beat_of("n2", ShardMap()))
+    assert b"start one of n1" in admin(coordinator, "restore")
+
+
 def test_a_coordinator_does_not_choose_between_two_clusters() -> None:
     coordinator = Coordinator(None)
     coordinator.hear(beat_of("n1", OWN))
