@@ -395,7 +395,8 @@ class NodeMachine(Context):
         elif can_route(request, self.map) or not self.map.keyspaces:
             self._route(request, scope, reply_to, trace)
         else:
-            self._unroutable.hold(len(message.body), partial(self._route, request, scope, reply_to, trace), reply)
+            route = partial(self._route, request, scope, reply_to, trace)
+            self._unroutable.hold(request, len(message.body), route, reply)
 
     def _route(self, request: RoutedRequest, scope: SubjectScope | None, reply_to: ReplyTo, trace: str) -> None:
         reply = partial(self.requests.send, reply_to)

@@ -48,7 +48,7 @@ class KeyspaceSession(Session):
         if others := [name for name in pending.keyspaces if name != self._keyspace]:
             text = f"this user has only the keyspace {self._keyspace}, not {others[0]!r}"
             self._finish(pending, Forbidden(f"{text}: pass keyspace={self._keyspace!r}"))
-        elif shards.groups and not shards.keyspaces and pending.attempts:
+        elif shards.groups and not shards.keyspaces and self._is_map_newer_than(pending):
             self._finish(pending, no_keyspace(self._keyspace))
         else:
             super()._on_no_group(pending, shards, now_ns)

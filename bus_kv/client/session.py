@@ -323,8 +323,8 @@ class Session(Router):
         if is_stale or from_store or now_ns - self._map_received_ns >= MAP_FRESH_NS:
             self.fetch_map(now_ns)
 
-    def _is_map_newer_than(self, began_ns: int) -> bool:
-        return self._store_read_ns >= began_ns
+    def _is_map_newer_than(self, pending: PendingBatch) -> bool:
+        return self._store_read_ns >= pending.deadlines_ns[-1] - pending.extra_time_ns - self.timeout_ns
 
     def _on_map_reply(self, body: bytes | None, now_ns: int) -> None:
         try:

@@ -487,11 +487,10 @@ class Router:
 
     def _on_no_group(self, pending: PendingBatch, shards: ShardMap, now_ns: int) -> None:
         """Fail a batch that no single group can execute. A client first makes sure that its map is current (C14)."""
-        began_ns = pending.deadlines_ns[-1] - pending.extra_time_ns - self.timeout_ns
         is_routed_by_keys = pending.query is None and not pending.only_group
         if is_routed_by_keys and all(map(shards.shard_of, pending.keyspaces, pending.batch.keys)):
             self._finish(pending, WrongShard("the keys are now in several groups; send it again"))
-        elif shards.keyspaces and self._is_map_newer_than(began_ns):
+        elif shards.keyspaces and self._is_map_newer_than(pending):
             unknown = [name for name in pending.keyspaces if name and name not in shards.keyspaces]
             self._finish(pending, no_keyspace(unknown[0]) if unknown else _no_shard())
         else:
@@ -608,8 +607,8 @@ class Router:
         """Read the map soon. `is_stale` says that a newer one exists; `from_store` rules out a cached one."""
 
     @abstractmethod
-    def _is_map_newer_than(self, began_ns: int) -> bool:
-        """Return whether the map has every change that was stored before this time."""
+    def _is_map_newer_than(self, pending: PendingBatch) -> bool:
+        """Return whether the map has every change that was stored before these operations began."""
 
     @abstractmethod
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
@@ -658,6 +657,10 @@ def shard_of(key: bytes, keyspace: str, map: ShardMap) -> Shard:
 
 def no_keyspace(keyspace: str) -> BusKVError:
     return KeyspaceUnknown(f"there is no keyspace {keyspace!r}; see `bus-kv keyspaces list`")
+
+
+def keyspace_in_doubt() -> BusKVError:
+    return ShardUnavailable("this node knows no such keyspace, and the map's store does not answer; send it again")
 
 
 def too_large(sizes: Sizes) -> BusKVError:

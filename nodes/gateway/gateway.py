@@ -295,7 +295,7 @@ class Gateway(Router):
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         self._node.fetch_map()
 
-    def _is_map_newer_than(self, began_ns: int) -> bool:
+    def _is_map_newer_than(self, pending: PendingBatch) -> bool:
         return True  # a request that the map could not route at its arrival has waited for a read (unroutable.py)
 
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:

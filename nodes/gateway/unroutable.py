@@ -9,26 +9,32 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable
-from bus_kv.protocol.requests import DataRequest, HistoryRequest, RoutedRequest
+from bus_kv.errors import BusKVError, Overloaded
+from bus_kv.protocol.requests import DataRequest, HistoryRequest, ImportRequest, ReceiptRequest, RoutedRequest
 from bus_kv.protocol.shard_map import ShardMap
+from bus_kv.routing.router import keyspace_in_doubt
 from nodes.context import Context, TimedComponent
 from nodes.status.map_reader import FETCH_PAUSE_NS, MapReader
 
 
 class _Held(NamedTuple):
+    request: RoutedRequest
     size: int
     start: Callable[[], None]
     refuse: Callable[[BusKVError], None]
 
 
 def can_route(request: RoutedRequest, map: ShardMap) -> bool:
-    """Return whether the map has the request's keyspaces, and a shard for each key that the request names."""
-    if isinstance(request, DataRequest):
-        keys = request.batch.keys
-        return map.has_shards_for(request.keyspaces or [request.keyspace] * len(keys), keys)
-    if isinstance(request, HistoryRequest):
-        return map.has_shards_for([request.keyspace], [request.key])
+    """Return whether the map has the request's keyspaces, and each shard that the request needs."""
+    match request:
+        case DataRequest(batch=batch):
+            return map.has_shards_for(request.keyspaces or [request.keyspace] * len(batch), batch.keys)
+        case HistoryRequest():
+            return map.has_shards_for([request.keyspace], [request.key])
+        case ImportRequest():
+            return map.shard_at(request.keyspace, request.start) is not None
+        case ReceiptRequest() if request.shard not in map.shards and request.shard not in map.merged:
+            return False
     return request.keyspace in map.keyspaces and not map.keyspaces[request.keyspace].is_deleted
 
 
@@ -46,14 +52,16 @@ class Unroutable(TimedComponent):
     def is_busy(self) -> bool:
         return self._count > 0
 
-    def hold(self, size: int, start: Callable[[], None], refuse: Callable[[BusKVError], None]) -> None:
-        """Call `start` once the map is newer than this call, or `refuse` with a retriable error. `size` is in bytes."""
+    def hold(
+        self, request: RoutedRequest, size: int, start: Callable[[], None], refuse: Callable[[BusKVError], None]
+    ) -> None:
+        """Call `start` after a read of the map, or `refuse` with a retriable error. `size` is in bytes."""
         node = self._node
         if self._count >= node.knobs.calls_max or self._bytes > node.knobs.parked_bytes_max:
             refuse(Overloaded("this node has too many requests for unknown keyspaces or shards; send it again"))
             return
         self._count, self._bytes = self._count + 1, self._bytes + size
-        self._waiting.append(_Held(size, start, refuse))
+        self._waiting.append(_Held(request, size, start, refuse))
         self.timers.start_once("read", max(self._read_ns + FETCH_PAUSE_NS, node.now_ns))
 
     def on_deadline(self, now_ns: int) -> None:
@@ -61,11 +69,12 @@ class Unroutable(TimedComponent):
             held, self._waiting, self._read_ns = self._waiting, [], now_ns
             self._map_reader.refresh(partial(self._release, held))
 
-    def _release(self, held: list[_Held], is_map_current: bool) -> None:
-        reason = "this node knows no such keyspace or shard, and the map's store does not answer; send it again"
-        for request in held:
-            self._count, self._bytes = self._count - 1, self._bytes - request.size
-            if is_map_current:
-                request.start()
+    def _release(self, released: list[_Held], is_map_current: bool) -> None:
+        """Without the store, refuse only unknown keyspaces. KEYSPACE_UNKNOWN would end a watch or a lock for good."""
+        for held in released:
+            self._count, self._bytes = self._count - 1, self._bytes - held.size
+            others = held.request.keyspaces if isinstance(held.request, DataRequest) else ()
+            if is_map_current or {*(others or [held.request.keyspace])} <= self._node.map.keyspaces.keys():
+                held.start()
             else:
-                request.refuse(ShardUnavailable(reason))
+                held.refuse(keyspace_in_doubt())

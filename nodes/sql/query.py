@@ -18,7 +18,7 @@ from bus_kv.core.disk import Failed, Feed, ShardBounds, Sql
 from bus_kv.core.machine import Publish, ReadFailovers, RowsWanted
 from bus_kv.core.node_calls import NO_ANSWER
 from bus_kv.core.timers import Timers
-from bus_kv.errors import BusKVError, KeyspaceUnknown, Overloaded, ShardUnavailable, SqlFailed, SqlRefused, from_body
+from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, SqlFailed, SqlRefused, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import Codec, encode_cbor
 from bus_kv.protocol.messages.base import NodeRequest, R, Refused, Reply, bind, encode
@@ -27,7 +27,7 @@ from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
 from bus_kv.protocol.requests import SqlRequest
 from bus_kv.protocol.shard_map import Shard, ShardMap, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
-from bus_kv.routing.router import being_replaced
+from bus_kv.routing.router import being_replaced, keyspace_in_doubt, no_keyspace
 from nodes.context import Context
 from nodes.sql import cluster_views
 from nodes.sql.results import SqlResults
@@ -138,7 +138,7 @@ class SqlGateway:
             self._finish(query, ShardUnavailable("no shards exist yet; send it again"))
             return
         if request.keyspace and request.keyspace not in node.map.keyspaces:
-            self._finish(query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}"))
+            self._finish(query, no_keyspace(request.keyspace) if is_map_current else keyspace_in_doubt())
             return
         sql = Sql(
             query=request.query,

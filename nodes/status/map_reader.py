@@ -25,6 +25,8 @@ class MapReader(TimedComponent):
         """Purpose ("fetch", "read", "check" or "refresh") -> correlation of the read in flight."""
         self._fetched_ns = 0
         self._waiters: list[Respond] = []
+        self._served_count = 0
+        """How many of the waiters came before the read in flight began."""
         self._known_version = 0
         """The local map version when the current check began."""
         self._checkers: list[Callable[[str], None]] = []
@@ -45,12 +47,16 @@ class MapReader(TimedComponent):
         self._start_read("fetch", self._node.knobs.store_timeout_ms * MILLISECOND_NS)
 
     def read(self, respond: Respond) -> None:
-        """Reply with the stored map. Concurrent requests share one read."""
+        """Reply with the stored map, from a read that begins after this call (C14). Waiting requests share one."""
         if len(self._waiters) >= self._node.knobs.calls_max:
             respond(Overloaded("too many map requests in flight; send it again"))
             return
         self._waiters.append(respond)
-        if len(self._waiters) == 1:
+        self._start_waiters()
+
+    def _start_waiters(self) -> None:
+        if self._waiters and "read" not in self._in_flight:
+            self._served_count = len(self._waiters)
             self._start_read("read", self._node.answer_within_ns - 100 * MILLISECOND_NS)
 
     def check(self, on_done: Callable[[str], None]) -> None:
@@ -96,12 +102,14 @@ class MapReader(TimedComponent):
                 on_refreshed(failure is None and version > 0)
             self._start_refresh()
         elif name == "read":
-            waiters, self._waiters = self._waiters, []
+            count = self._served_count if failure is None else len(self._waiters)  # nobody waits for two timeouts
+            waiters, self._waiters = self._waiters[:count], self._waiters[count:]
             result: PublicMap | BusKVError = self._node.map.public()
             if failure is not None:
                 result = ShardUnavailable(f"the map's store does not answer: {failure}")
             for respond in waiters:
                 respond(result)
+            self._start_waiters()
         elif failure is not None:
             self.timers.start("fetch", self._node.now_ns + SECOND_NS)
         elif self._is_wanted:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from bus_kv.core.machine import Received
-from bus_kv.errors import BusKVError, KeyspaceUnknown, NoShard, Overloaded, ShardUnavailable
+from bus_kv.errors import BusKVError, KeyspaceUnknown, NoShard, Overloaded, ShardUnavailable, ShardUnknown
 from bus_kv.knobs import SECOND_NS
 from nodes.node import NodeMachine
 from tests.simulation.stage import Move
@@ -62,23 +63,53 @@ def test_a_keyspace_can_be_used_at_a_node_that_has_missed_its_creation(verb: str
     assert not isinstance(outcome, BusKVError)
 
 
-@pytest.mark.parametrize(("verb", "fields"), [("get", {"key": "p"}), ("txn", {"ops": [PUT, PUT | {"key": "p"}]})])
-def test_a_shard_can_be_used_at_a_node_that_has_missed_its_creation(verb: str, fields: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    ("verb", "fields", "refusal"),
+    [
+        ("get", {"key": "p"}, NoShard),
+        ("txn", {"ops": [PUT, PUT | {"key": "p"}]}, NoShard),
+        ("receipt", {"shard": "again", "version": [1, 1]}, ShardUnknown),
+    ],
+)
+def test_a_shard_can_be_used_at_a_node_that_has_missed_its_creation(
+    verb: str, fields: dict[str, Any], refusal: type[BusKVError]
+) -> None:
     stage = LateMap()
     stage.change("delete_shard", shard="s2", force=True)
     stage.rest(100)
-    assert isinstance(stage.ask_n4(verb, fields)[0], NoShard)
+    assert isinstance(stage.ask_n4(verb, fields)[0], refusal)
     stage.miss("create_shard", shard="again", start=b"m", end=b"t")
     assert not isinstance(stage.ask_n4(verb, fields)[0], BusKVError)
 
 
 def test_a_node_that_cannot_read_the_map_asks_for_a_repeat_and_serves_what_it_knows() -> None:
     stage = LateMap()
+    stage.change("delete_shard", shard="s1", force=True)
+    stage.rest(100)
     stage.miss("create_keyspace", keyspace="new", group="g1")
     stage.cluster.store.down_until_ns = stage.world.now_ns + 10 * SECOND_NS
-    unknown, known = stage.ask_n4("get", {"keyspace": "new", "key": "p"}, {"key": "p"})
+    unknown, known, in_gap = stage.ask_n4("get", {"keyspace": "new", "key": "p"}, {"key": "p"}, {"key": "a"})
     assert isinstance(unknown, ShardUnavailable)
     assert known["value"] == b"first"
+    assert isinstance(in_gap, NoShard), "the clients for Node.js and Go connect with such a get"
+    assert isinstance(stage.ask_n4("sql", {"keyspace": "new", "query": "SELECT 1"})[0], ShardUnavailable)
+
+
+def test_a_request_for_the_map_does_not_share_a_read_that_began_before_it() -> None:
+    stage = LateMap()
+    node, held = stage.cluster.peers["n4"], list[Callable[[], None]]()
+    store, node.store = node.store, Mock()
+    node.store.submit = lambda read, on_reply: store.submit(read, lambda s: held.append(lambda: on_reply(s)))
+    stage.send("map", {}, only="n4")
+    stage.until(lambda: bool(held), "the first read")
+    stage.miss("create_keyspace", keyspace="new", group="g1")
+    second = stage.send("map", {}, only="n4")
+    stage.rest(10)
+    node.store = store
+    for reply in held:
+        reply()
+    stage.until(lambda: second in stage.outcomes, "the second reply")
+    assert "new" in stage.outcomes[second]["keyspaces"]
 
 
 def test_a_flood_for_a_wrong_keyspace_costs_few_reads_and_bounded_memory() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.session import Session
 from bus_kv.core.machine import Publish, Received, Responded, SendRequest
 from bus_kv.knobs import MILLISECOND_NS, Knobs
@@ -49,11 +50,13 @@ def requests_in(effects: list[Any]) -> list[Sent]:
 class Client:
     """A session that has read a map (version 7 by default). Records its outcomes and events."""
 
-    def __init__(self, map: ShardMap | None = None) -> None:
+    def __init__(self, map: ShardMap | None = None, keyspace: str = "") -> None:
+        """With `keyspace`, the client has the rights to only that one."""
         self.now_ns = 0
         self.outcomes: list[Any] = []
         self.published: list[Publish] = []
-        self.session = Session("c", Subjects(), Knobs(), 1 << 20, lambda _, outcomes: self.outcomes.extend(outcomes))
+        kind = KeyspaceSession if keyspace else Session
+        self.session = kind("c", Subjects(), Knobs(), 1 << 20, lambda _, done: self.outcomes.extend(done), keyspace)
         self.session.fetch_map(0)
         (asked,) = self.sent()
         self.reply(asked, unshaped((map or shard_map(7)).public()))

@@ -488,9 +488,9 @@ async def test_a_delete_that_found_nothing_deletes_nothing_later(bus: Bus, key: 
 
 async def test_an_unknown_keyspace_is_reported(bus: Bus, key: str) -> None:
     for verb, fields in VERBS:
-        reply = await bus.ask(verb, keyspace="nope", key=key, **fields)
+        reply = await bus.final(verb, keyspace="nope", key=key, **fields)
         assert_failure(reply, "KEYSPACE_UNKNOWN", 404, says="'nope'")
-    assert (await bus.ask("scan", keyspace="nope")).code == "KEYSPACE_UNKNOWN"
+    assert (await bus.final("scan", keyspace="nope")).code == "KEYSPACE_UNKNOWN"
 
 
 async def test_a_shard_answers_on_its_own_subject(bus: Bus, cluster: Cluster, key: str) -> None:

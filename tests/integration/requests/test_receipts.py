@@ -81,7 +81,7 @@ async def test_future_versions_are_unknown_and_invalid_receipts_are_refused(shar
         assert_failure(reply, "SHARD_UNKNOWN", 404, says=shard)
     for fields in ({}, {"shard": "s1"}, {"shard": "s1", "version": "1,1"}, {"version": [1, 1]}):
         assert_failure(await ask("receipt", **fields), "MALFORMED_REQUEST", 400)
-    reply = await ask("receipt", shard="s1", version=[1, 1], keyspace="nope")
+    reply = await shared.bus.final("receipt", shard="s1", version=[1, 1], keyspace="nope")
     assert_failure(reply, "KEYSPACE_UNKNOWN", 404)
     with pytest.raises(ShardUnknown):
         await bus_kv.Receipt("s9", (1, 1), False, "one", kv._status).state()

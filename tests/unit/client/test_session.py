@@ -600,15 +600,17 @@ def test_a_stuck_group_does_not_block_other_groups_of_its_primary() -> None:
     assert "b" in asked
 
 
-def test_the_map_is_read_before_a_keyspace_is_reported_unknown() -> None:
-    client = Client()
+@pytest.mark.parametrize("only", ["", "young"])
+def test_the_map_is_read_before_a_keyspace_is_reported_unknown(only: str) -> None:
+    map = replace(shard_map(7), keyspaces={}, shards={}) if only else shard_map(7)
+    client = Client(map, only)
     client.later(1)
     client.session.write(b.PUT, b"k", b"v", "put", client.now_ns, "young")
     (asked,) = client.sent()
     assert decode_cbor(asked.body) == {}
     client.later(100)
     assert not client.outcomes, "a slow read of the map is awaited"
-    client.reply(asked, unshaped(shard_map(7).public()))
+    client.reply(asked, unshaped(map.public()))
     client.later(Knobs().client_pause_ms_max)
     assert isinstance(client.outcomes[0], KeyspaceUnknown)
 
