@@ -410,7 +410,8 @@ class ReplicatedLog(LocalLog):
         assert self.is_active
         lost = []
         for i, entry in enumerate(map(decode_entry, bodies)):
-            if entry.epoch >= self.group.epoch or entry.group != self.group.id:
+            # A learner that starts over also discards entries of this epoch (`inherit_from`). They are not lost.
+            if entry.epoch > self.group.epoch or entry.group != self.group.id:
                 raise MalformedRequest("such an entry cannot have been discarded")
             status = self.write_status((entry.epoch, entry.first))
             if entry.records[0].kind not in ALONE and status == "rolled_back":

@@ -114,6 +114,20 @@ def test_a_committed_entry_is_not_reported_as_lost() -> None:
     assert rolled_back_in(trio, "n2") == []
 
 
+def test_an_entry_of_the_current_epoch_does_not_keep_a_lost_one_from_being_recorded() -> None:
+    """A learner that begins a new snapshot discards its uncommitted entries, which the primary still has."""
+    trio = returning()
+    trio.settle()
+    node = trio.nodes["n1"]
+    current = [row for row in node.log if row.epoch == 2 and any(logged_in(decode_entry(row.body)))]
+    node.discarded.append((2, current[0]))
+    trio.read_discarded("n1")
+    replies = trio.tell_discarded("n1")
+    trio.settle()
+    assert replies == [Noted([0])]
+    assert [key for _, key in rolled_back_in(trio, "n2")] == [b"lost"]
+
+
 # ---- the disk ----
 
 
