@@ -130,7 +130,8 @@ class Load:
                     yield
                 except FAILURES as error:
                     failure = error  # Raising here would cancel the calls in flight.
-                self._stopping.set()
+                finally:
+                    self._stopping.set()  # Also after Ctrl-C: `wait_for` of Python 3.11 can swallow a cancellation.
         if failure is not None:
             raise failure
 
