@@ -154,7 +154,7 @@ class DataError(BusKVError):
 
     @property
     def is_final(self) -> bool:
-        return not self.retriable
+        return not self.retriable and "format" not in self.detail  # the format is in a node's map, not in the data
 
 
 class PreconditionFailed(DataError):

@@ -232,8 +232,6 @@ class Requests:
                     raise WrongShard(f"a batch with clients needs format {b.CLIENTS_FORMAT}; read the map")
                 if request.batch.atomic and not request.batch.is_bundle and request.raw:
                     request.deadline_ns += request.batch.extra_time_ns  # as its sender does
-            if node.map.format < FORMAT:
-                b.require_kinds(node.map.format, request.batch.kinds)
             if scope is not None:
                 scope.check_batch(request.batch)
             self._observe(group, keyspace, request)
@@ -241,6 +239,9 @@ class Requests:
             replica = node.replicas.try_use(group) if request.epoch is None else node.replicas.get(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
+            # A node that has just started may have no map yet. `Replica.submit` sends the caller elsewhere.
+            if node.map.format < FORMAT and not replica.not_serving(request.epoch):
+                b.require_kinds(node.map.format, request.batch.kinds)
             if keyspace in node.map.reveal_targets and _deletes(request):
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
