@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -166,12 +167,16 @@ async def test_every_replica_answers_reads_at_one(shared: Cluster, kv: bus_kv.Cl
 @in_module
 async def test_any_node_answers_reads_at_one_from_its_own_replica(shared: Cluster) -> None:
     await shared.bus.ok("put", key="k", value="v", consistency="all")
-    ops, nodes = [{"op": "get", "key": "k"}, {"op": "get", "key": "no"}], set[str]()
-    for _ in range(READS):
-        nodes.add((await shared.bus.ok("get", key="k", consistency="one"))["node"])
-        both = (await shared.bus.ok("batch", ops=ops, consistency="one"))["results"]
-        assert both[0]["node"] == both[1]["node"]
-    assert nodes == {"n1", "n2", "n3"}
+    ops = [{"op": "get", "key": "k"}, {"op": "get", "key": "no"}]
+
+    async def answers_itself(node: str) -> bool:
+        """The subject names the node, because NATS gives most other requests to the primary."""
+        one = await shared.bus.ok(f"node.{node}.verb.get", key="k", consistency="one")
+        both = (await shared.bus.ok(f"node.{node}.verb.batch", ops=ops, consistency="one"))["results"]
+        return {result["node"] for result in (one, *both)} == {node}
+
+    for node in ("n1", "n2", "n3"):
+        await until(partial(answers_itself, node))
 
 
 async def test_a_node_without_a_replica_forwards_reads_at_one(nats_url: str, tmp_path: Path) -> None:
