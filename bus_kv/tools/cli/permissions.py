@@ -136,7 +136,9 @@ def _requests(subjects: Subjects, verbs: Iterable[str]) -> list[str]:
 
 def rights_of(options: ConnectOptions) -> dict[str, Rights]:
     """Return the allowed and denied subjects of each role."""
-    subjects, use = Subjects(options.root), shared(options).services
+    subjects = Subjects(options.root)
+    # `bkv.*` should cover `bkv.get`. Beside `bkv.get.>`, nats-server 2.10 and early 2.11 and 2.12 refuse it.
+    use = [*shared(options).services, *map(subjects.verb, _VERBS)]
     bucket, failovers = f"KV_{subjects.bucket}", subjects.failovers_stream
     inboxes = {role: f"{options.inbox_prefix}_{role}.>" for role in ROLES}
     # NATS's default inbox, and the one that it makes up for a request from another account. `allow_responses` would
