@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from dataclasses import replace
 from functools import partial
@@ -30,6 +31,7 @@ from bus_kv.tools.cli.bench import (
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
+from tests.bench.compression import measure_compression
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.move import measure_copy, measure_moves
@@ -63,6 +65,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "backup": (measure_backup, _PUT),
     "size": (measure_size, _PUT),
     "failover": (measure_failovers, _PUT),
+    "compression": (measure_compression, _PUT),
 }
 """Name -> the measurement, and the workloads that it can run."""
 
@@ -113,6 +116,8 @@ async def experiment(
       and the time from kill -9 until the node answers again.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
       an acknowledgement, and the share of the later puts that get one.
+    - compression (Linux, ss): three nodes, each on its own NATS server, with s2_fast on the routes and without. It
+      shows the bytes and the CPU time for a put of JSON or of random bytes, and for the copy of a key to a new replica.
 
     `make bench` compares bus_kv with other stores.
 
@@ -142,6 +147,8 @@ async def experiment(
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
     if name in ("idle", "watchers", "sessions", "size") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
+    if name == "compression" and not shutil.which("ss"):
+        raise CommandFailed("UNSUPPORTED", "compression needs Linux and its program ss: apt-get install iproute2")
 
     workloads = possible if workload is Workload.ALL else [workload]
     timing = Timing(warmup, seconds)

@@ -14,14 +14,17 @@ _HOST = "127.0.0.1"
 
 
 class NatsCluster:
-    """Local NATS servers that form a JetStream cluster."""
+    """Local NATS servers that form a JetStream cluster. `compression` of the routes needs nats-server 2.10."""
 
-    def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True) -> None:
-        ports = free_ports(size)
-        routes = [f"nats://{_HOST}:{port}" for port in ports]
+    def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True, compression: str = "") -> None:
+        self.route_ports = free_ports(size)
+        routes = [f"nats://{_HOST}:{port}" for port in self.route_ports]
+        configs = {
+            f"nats-{i}": _route_config(f"nats-{i}", port, routes, compression)
+            for i, port in enumerate(self.route_ports, 1)
+        }
         self.servers = [
-            NatsServer(folder / f"nats-{i}", extra=_route_config(f"nats-{i}", port, routes), sync_always=sync_always)
-            for i, port in enumerate(ports, 1)
+            NatsServer(folder / name, extra=config, sync_always=sync_always) for name, config in configs.items()
         ]
 
     async def __aenter__(self) -> Self:
@@ -66,12 +69,13 @@ def free_ports(count: int) -> list[int]:
         return [probe.getsockname()[1] for probe in probes]
 
 
-def _route_config(name: str, port: int, routes: list[str]) -> str:
+def _route_config(name: str, port: int, routes: list[str], compression: str) -> str:
     return f"""\
 server_name: {name}
 cluster {{
   name: bus_kv
   listen: "{_HOST}:{port}"
   routes: {json.dumps(routes)}
+  {compression and f"compression: {json.dumps(compression)}"}
 }}
 """

@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from bus_kv.local.nats_program import server_version
 from bus_kv.tools.bench import cpu
 from tests.clients.programs import command
 from tests.support.cluster import Cluster
@@ -187,6 +188,15 @@ async def test_a_move(tmp_path: Path):
 async def test_the_copy_of_a_replica(tmp_path: Path):
     figures = {row["name"]: row["meanwhile"] for row in await experiment(tmp_path, "copy")}
     assert figures["keys/s"]["min"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("ss"), reason="ss (iproute2) is not installed")
+async def test_compression(tmp_path: Path, nats_binary: Path):
+    if server_version(nats_binary) < (2, 10):
+        pytest.skip("compression needs nats-server 2.10")
+    rows = await experiment(tmp_path, "compression")
+    assert [row["ratio"]["min"] > 0 for row in rows if "bytes" in row["figure"]] == [True] * 8
 
 
 @pytest.mark.slow

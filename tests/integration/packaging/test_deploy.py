@@ -1,13 +1,17 @@
 """The files in deploy/ start real processes. Linters run where they are installed."""
 
 import asyncio
+import json
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
+from asyncio.subprocess import Process
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,7 +31,7 @@ TEMPLATES = "".join(path.read_text() for path in sorted((CHART / "templates").it
 
 
 @asynccontextmanager
-async def running(folder: Path, *commands: tuple[list[str], dict[str, str]]) -> AsyncIterator[None]:
+async def running(folder: Path, *commands: tuple[list[str], dict[str, str]]) -> AsyncIterator[list[Process]]:
     """Run (arguments, variables). Fail as soon as a process exits."""
     with (folder / "output").open("a") as output:
         processes = [
@@ -35,14 +39,14 @@ async def running(folder: Path, *commands: tuple[list[str], dict[str, str]]) -> 
             for argv, env in commands
         ]
 
-    async def watch(process: asyncio.subprocess.Process) -> None:
+    async def watch(process: Process) -> None:
         await process.wait()
         raise AssertionError((folder / "output").read_text()[-3000:])
 
     try:
         async with asyncio.TaskGroup() as group:
             watchers = [group.create_task(watch(process)) for process in processes]
-            yield
+            yield processes
             for watcher in watchers:
                 watcher.cancel()
     finally:
@@ -86,6 +90,15 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
         (line,) = re.findall(r"^ExecStart=(.+)", local(unit, host), re.MULTILINE)
         return shlex.split(line)[1:]
 
+    def variables(unit: str, host: int) -> dict[str, str]:
+        words = shlex.split(" ".join(re.findall(r"^Environment=(.+)", local(unit, host), re.MULTILINE)))
+        return dict(word.split("=", 1) for word in words)
+
+    async def have_routes(compression: str) -> bool:
+        replies = [json.loads((await probe(port, "/routez"))[1]) for port in monitors]
+        found = [{(route["remote_name"], route["compression"]) for route in reply["routes"]} for reply in replies]
+        return found == [{(f"host{j}", compression) for j in range(3) if j != i} for i in range(3)]
+
     authority = trustme.CA()
     certificate = authority.issue_cert("127.0.0.1")
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -99,11 +112,12 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
         (tmp_path / f"{role}.toml").write_text(local(f"{role}.toml"))
     if server_version(nats_binary) < (2, 10):
         pytest.skip("sync_interval needs nats-server 2.10")
-    servers = [([str(nats_binary), *arguments("nats-server.service", i)], passwords) for i in range(3)]
+    unit = "nats-server.service"
+    servers = [([str(nats_binary), *arguments(unit, i)], passwords | variables(unit, i)) for i in range(3)]
     units = [bus_kv(arguments(f"bus-kv-{role}.service")) for role in ("node", "coordinator")]
     units[1].append("--knob=replication_factor=1")  # the three hosts share this one node
     operator = {"BUS_KV_CONFIG": str(tmp_path / "operator.toml")}
-    async with running(tmp_path, *servers):
+    async with running(tmp_path, *servers) as processes:
         for port in monitors:
             await until_probe(port, "/healthz")
         async with running(tmp_path, *[(argv, {}) for argv in units]):
@@ -113,6 +127,11 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
                 ran = await run_module("bus_kv", *command, env=operator)
                 assert (ran.code, "eof_received" in ran.err) == (0, False), ran.err
             assert "rack-1" in ran.text
+        await until(partial(have_routes, "s2_fast"))
+        for host, process in enumerate(processes):  # systemctl reload
+            (tmp_path / f"{host}.conf").write_text(local("nats-server.conf", host).replace("s2_fast", "s2_better"))
+            process.send_signal(signal.SIGHUP)
+        await until(partial(have_routes, "s2_better"))
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Real servers with our configurations: nats.conf, and the development one for each version."""
 
 import contextlib
+import json
 import re
 import shutil
 import socket
@@ -15,6 +16,7 @@ from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode, until
 from tests.support.nats import greeting
 from tests.support.nats_cluster import NatsCluster
+from tests.support.probes import free_ports, probe
 
 NATS_CONF = Path(__file__).parents[3] / "nats.conf"
 
@@ -49,14 +51,24 @@ async def test_nats_conf_sets_the_expected_limits(current_binary: Path, tmp_path
 
 async def test_the_cluster_of_nats_conf_works_as_its_comment_says(current_binary: Path, tmp_path: Path) -> None:
     text, count = re.subn(r"^# (server_name: .*|cluster \{|  .*|\})$", r"\1", NATS_CONF.read_text(), flags=re.M)
-    assert count == 6
-    port = next_free_port(16222)
-    config = tmp_path / "cluster.conf"
-    config.write_text(text.replace("0.0.0.0:6222", f"127.0.0.1:{port}"))
-    async with NatsServer(tmp_path / "n1", binary=current_binary, config=config) as server:
-        info = await greeting(server.url)
-    assert info["server_name"] == "n1"
-    assert info["cluster"] == "bus_kv"
+    assert count == 8
+    *ports, monitor = free_ports(4)
+    for host, port in enumerate(ports, 1):
+        text = text.replace(f"host{host}:6222", f"127.0.0.1:{port}")
+
+    async def compresses_to_both() -> bool:
+        routes = json.loads((await probe(monitor, "/routez"))[1])["routes"]
+        return {(r["remote_name"], r["compression"]) for r in routes} == {("n2", "s2_fast"), ("n3", "s2_fast")}
+
+    async with contextlib.AsyncExitStack() as stack:
+        for host, port in enumerate(ports, 1):
+            own = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace("server_name: n1", f"server_name: n{host}")
+            config = tmp_path / f"{host}.conf"
+            config.write_text(own + (f'http: "127.0.0.1:{monitor}"' if host == 1 else ""))
+            server = NatsServer(tmp_path / f"n{host}", binary=current_binary, config=config)
+            await stack.enter_async_context(server)
+            assert (await greeting(server.url))["cluster"] == "bus_kv"
+        await until(compresses_to_both)
 
 
 async def test_a_restart_keeps_port_and_data(nats_server: NatsServer) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -51,6 +52,22 @@ def test_a_snapshot_copies_the_whole_group(source: State, target: State) -> None
     assert len(target.contents("g3").oplog) == 1
     copied, clients = target.ask(ClientsOf("g1")), source.ask(ClientsOf("g1"))
     assert sorted(copied) == sorted(clients)
+
+
+def test_chunks_are_compressed_and_filled_by_their_compressed_size(
+    source: State, target: State, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each chunk costs a round trip, so a copy over a long distance needs few of them."""
+    monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 8 << 20)
+    writer, rng, chunk_bytes = Writer(), random.Random(1), 50_000
+    values = [b'{"id":"%b","note":"%b"}' % (rng.randbytes(40).hex().encode(), b"paid " * 100) for _ in range(2000)]
+    source.do(writer.flush(replace(puts(b"%d" % n for n in range(len(values))), values=[*values])))
+    mark = writer.on_disk.mark
+    plain_chunks = 2 * sum(map(len, values)) // chunk_bytes  # the records and their history
+    assert transfer(source, target, mark, chunk_bytes=chunk_bytes) < plain_chunks / 3
+    assert target.contents("g1") == writer.on_disk
+    _, chunk, _ = source.ask(SnapshotRead("g1", (mark.epoch, mark.last), None, chunk_bytes))
+    assert chunk_bytes / 2 < len(chunk) <= chunk_bytes
 
 
 @pytest.mark.slow
