@@ -336,6 +336,9 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
             return not [past async for past in db.history(last.key)]
 
         await until(is_deleted)
+        await cluster.stop("n1")  # its own pass of retention may still be due, and would end the error's cursor too
+        cluster.start_node("n1", "--knob=oplog_keep_s=3600")
+        await cluster.wait_healthy()
         with pytest.raises(CursorTooOld, match="oplog reaches back only to") as too_old:
             await take(old, 1)
         assert last.time_ms is not None
