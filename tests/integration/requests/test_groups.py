@@ -11,7 +11,7 @@ from nats.errors import NoRespondersError
 import bus_kv
 from bus_kv.client.admin import set_replication_factor
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.replicas import NODES, log_of, until_flushed
+from tests.support.replicas import NO_DETECTION, NODES, log_of, until_flushed
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
+async def cluster(request: pytest.FixtureRequest, nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+    """Three nodes. A test may give further knobs as the parameter."""
+    async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0, **getattr(request, "param", {})) as cluster:
         yield cluster
 
 
@@ -201,6 +202,7 @@ async def test_a_hundred_keyspaces_share_a_log_and_no_key(cluster: Cluster, db: 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("cluster", [NO_DETECTION], indirect=True, ids=["a busy node is not replaced"])
 async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: Client) -> None:
     await cluster.admin("config", heartbeat_interval_s=5)  # the default: these heartbeats are large
     # The command only repeats this request. It would give up early while the nodes are busy with the new map.
