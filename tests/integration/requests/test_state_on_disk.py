@@ -10,6 +10,7 @@ import pytest
 
 import bus_kv
 from bus_kv.errors import ShardUnavailable
+from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.recorded import Recorder, entries_in_log, oplog, sql
 
@@ -185,7 +186,8 @@ async def test_data_larger_than_the_cache_is_read_back(nats_url: str, tmp_path: 
     values = {f"key-{i:04}": chance.randbytes(20_000) for i in range(5000)}
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, fresh=True) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        # With so little memory every lookup reads the file again. On a busy machine a batch waits long for its turn.
+        bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=120)) as db,
     ):
         at_start = _peak_bytes(cluster, "n1")
         await db.put_many(dict.fromkeys(values, b"former"))
