@@ -41,7 +41,7 @@ new client wait for a read from disk."""
 MEMORY_MB_MIN = 512
 """The least memory that a node can be given."""
 REPLICATION_FACTOR_MAX = 7
-READ_LEASE_MS_MAX = 100
+READ_LEASE_MS_MAX = 500
 """The longest read lease. A node that starts assumes that it has granted this much, so no release may lower it."""
 TTL_MS_MAX = 100 * 366 * 24 * 3600 * 1000
 """A hundred years. A larger TTL is probably in the wrong unit."""
@@ -83,8 +83,8 @@ class InternalKnobs:
     """Interval at which a primary repeats a message that its replicas have not acknowledged."""
     keepalive_idle_ms: int = 1000
     """Keepalive interval of an idle group, and thus the usual age of a read at ONE from it."""
-    read_lease_ms: int = READ_LEASE_MS_MAX
-    """Length of the read lease that a backup grants. Values above the default count as the default."""
+    read_lease_ms: int = 100
+    """Length of the read lease that a backup grants within one region."""
     pull_retry_ms: int = 500
     """Retry interval of a request for another replica's log entries."""
     snapshot_retry_ms: int = 5000
@@ -166,7 +166,7 @@ class Knobs(InternalKnobs):
     # ---- For operators: failover and balancing ----
 
     suspect_after_ms: int = 250
-    """A client or gateway reports a node as suspect after this long without a reply."""
+    """A client or gateway reports a node as suspect after this long without a reply, plus three `round_trip_ms`."""
     lease_s: float = 3.0
     """A standby coordinator takes over when the lease has not changed for this long."""
     restart_wait_s: float = 300.0

@@ -51,7 +51,6 @@ from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
 from nodes.replica import Replica
-from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
 from nodes.status import reports
@@ -487,7 +486,7 @@ class NodeMachine(Context):
         if interval_ns != self._presence.interval_ns:
             self.beat()
         for replica in self.replicas.values():
-            replica.log.lease.set_length(lease_length_ms(map, self.knobs))
+            replica.log.lease.on_map(map, self.knobs)
         if self.is_running:
             is_same = old.nodes.keys() == map.nodes.keys()  # else the members that ALL needs may change (R4)
             groups = changed_records(old.groups, map.groups) if is_same else map.groups

@@ -6,6 +6,7 @@ from typing import Annotated, NamedTuple, get_args
 from msgspec import Meta
 
 GROUPS_MAX = 64
+ROUND_TRIP_MS_MAX = 250
 FLAG = Meta(description="true or false")
 
 
@@ -78,6 +79,15 @@ class Settings:
             "machines' clocks differ by less than 10 %. If off, no read depends on a clock.",
         ),
     ] = True
+    round_trip_ms: Annotated[
+        int,
+        Meta(ge=0, le=ROUND_TRIP_MS_MAX),
+        Setting(
+            between(0, ROUND_TRIP_MS_MAX),
+            "the longest round trip between two nodes in different regions; 0 within one region. Failure detection "
+            "and the read lease are lengthened to suit it.",
+        ),
+    ] = 0
 
 
 CLUSTER_SETTINGS: dict[str, tuple[type, Setting]] = {

@@ -22,7 +22,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
-from bus_kv.knobs import REPLICATION_FACTOR_MAX, TTL_MS_MAX, Knobs
+from bus_kv.knobs import MILLISECOND_NS, REPLICATION_FACTOR_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped, unshaped
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
 from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
@@ -362,6 +362,11 @@ class ShardMap:
     def _index(self) -> _Shards:
         return self.shards  # type: ignore[return-value]
 
+    @property
+    def round_trip_ms(self) -> int:
+        """The setting of this name, which is 0 within one region."""
+        return self.settings.round_trip_ms if self.settings else 0
+
     # ---- shards ----
 
     @property
@@ -518,7 +523,9 @@ def from_public(public: PublicMap) -> ShardMap:
     shards = {s.id: shard_from_public(unshaped(s)) for s in public.shards}
     keyspaces = {name: shaped(unshaped(k), Keyspace) for name, k in public.keyspaces.items()}
     nodes = {node.id: shaped(unshaped(node), Node) for node in public.nodes}
-    return checked_map(ShardMap(public.map_version, 0, "", keyspaces, groups, shards, nodes, format=public.format))
+    settings = shaped(public.settings, Settings) if public.settings else None
+    map = ShardMap(public.map_version, 0, "", keyspaces, groups, shards, nodes, settings, format=public.format)
+    return checked_map(map)
 
 
 def shard_from_public(fields: dict[str, Any]) -> Shard:
@@ -552,6 +559,14 @@ def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
         auto_balance=bool(knobs.auto_balance),
         groups=knobs.groups,
     )
+
+
+def suspect_after_ns(map: ShardMap, knobs: Knobs) -> int:
+    """Return how long a reply may take before its sender is reported as suspect.
+
+    A write takes two round trips, to the primary and on to a backup. The third is a margin.
+    """
+    return (knobs.suspect_after_ms + 3 * map.round_trip_ms) * MILLISECOND_NS
 
 
 def public_node(n: Node) -> PublicNode:

@@ -37,7 +37,7 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshape
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
 from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
-from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
+from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
 from bus_kv.routing.peers import ANY, Peers
 from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
 from bus_kv.subjects import Subjects
@@ -77,7 +77,7 @@ class Router:
         self._name, self._subjects, self._knobs, self.sizes = name, subjects, knobs, sizes
         self.timeout_ns, self._is_gateway = timeout_ns, is_gateway
         self._late_ns_max = GATHER_NS_MAX if is_gateway else NEVER_NS
-        self._suspect_after_ns = knobs.suspect_after_ms * MILLISECOND_NS
+        self._suspect_after_ns = suspect_after_ns(ShardMap(), knobs)
         self.peers = Peers()
         self.outstanding = 0
         """Number of operations, queries and calls without an outcome."""
@@ -531,7 +531,7 @@ class Router:
             peer.avoid(now_ns)
             pending.give_up_ns = min(pending.give_up_ns, now_ns + self._suspect_after_ns)
         self.timers.start(pending.id, pending.give_up_ns, pending)
-        self._suspect(pending.group, f"no answer for {self._knobs.suspect_after_ms} ms", now_ns)
+        self._suspect(pending.group, f"no answer for {self._suspect_after_ns // MILLISECOND_NS} ms", now_ns)
 
     def _suspect(self, id: str, reason: str, now_ns: int) -> None:
         """Publish that a group's primary does not reply. This speeds up a failover and never affects safety."""
@@ -561,6 +561,7 @@ class Router:
     def on_map(self, map: ShardMap, now_ns: int) -> None:
         """Adopt a new map. Schedule an early retry of waiting batches, and of overdue batches from an older epoch."""
         is_first, self.map = self.map is None, map
+        self._suspect_after_ns = suspect_after_ns(map, self._knobs)
         self._last_stretch.clear()
         for id in self.peers.silent_groups.keys() - map.groups.keys():
             del self.peers.silent_groups[id]

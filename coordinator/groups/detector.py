@@ -26,6 +26,9 @@ from coordinator.groups.roles import new_epochs
 
 PROBE_TIMEOUT_NS = 150 * MILLISECOND_NS
 """The last probe gets twice this time. After "no responders" the next probe follows sooner."""
+PROBE_ROUND_TRIPS = 8
+"""A probe gets this many `round_trip_ms` more. Long links stall, and TCP needs several round trips to recover. With
+80 ms, three probes take three seconds."""
 
 OUTAGES_WINDOW = 60
 """Heartbeat intervals for which an outage counts toward a quarantine."""
@@ -107,6 +110,10 @@ class Detector:
     def _timeout_ns(self) -> int:
         return self.interval_ns * self.settings.heartbeat_misses_max
 
+    @property
+    def _probe_timeout_ns(self) -> int:
+        return PROBE_TIMEOUT_NS + PROBE_ROUND_TRIPS * self.settings.round_trip_ms * MILLISECOND_NS
+
     def heard_ns(self, node: str) -> int:
         """Return the time of the node's last sign of life, or 0."""
         seen = self._seen.get(node)
@@ -143,7 +150,7 @@ class Detector:
         if suspicion.probes == ANNOUNCE_AT_PROBE:
             self._announcements.append((suspicion, True))
         is_last = suspicion.probes >= self._knobs.probes_max
-        suspicion.due_ns = now_ns + PROBE_TIMEOUT_NS * (2 if is_last else 1)
+        suspicion.due_ns = now_ns + self._probe_timeout_ns * (2 if is_last else 1)
         suspicion.has_grace = False
         self._probes.append(suspicion.node)
 
@@ -165,7 +172,7 @@ class Detector:
         if suspicion.probes >= self._knobs.probes_max:
             self._confirm(suspicion, now_ns)
         else:
-            suspicion.due_ns = min(suspicion.due_ns, now_ns + PROBE_TIMEOUT_NS // 3)
+            suspicion.due_ns = min(suspicion.due_ns, now_ns + self._probe_timeout_ns // 3)
 
     def next_deadline_ns(self) -> int:
         candidates = [suspicion.due_ns for suspicion in self.suspicions.values()]

@@ -23,7 +23,7 @@ from bus_kv.protocol.messages.base import Refused, bind
 from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges, ReadChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.requests import KeyRange
-from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records
+from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records, suspect_after_ns
 from bus_kv.protocol.watch import BEGINNING, FROM_BEGINNING, ChangesRequest, Cursor, Read, Segment, Wait
 from bus_kv.routing.router import being_replaced, no_keyspace
 from nodes.context import Context
@@ -201,7 +201,7 @@ class Watches:
             self.timers.start(poll.id, poll.give_up_ns, poll)
             self.feeds.read(read, lambda result: on_answer(as_message(result)))
             return
-        timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
+        timeout_ns = suspect_after_ns(node.map, node.knobs) << min(failures, 3)
         self.timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
         node.calls.ask(member, ReadChanges(read), on_answer)
 

@@ -68,7 +68,7 @@ class Weights(TimedComponent):
         """Subject with traffic -> time until which that counts."""
         self._busy_until_ns = 0
         self._leader = ""
-        """The node that leads all groups, if there is one."""
+        """The node that leads all groups, if there is one that may get relays."""
         self._share = 0.0
         self._wanted: dict[str, int] = {}
         self._held: dict[str, int] = {}
@@ -180,7 +180,8 @@ class Weights(TimedComponent):
                     weights[subject] = max(weights.get(subject, 0), self._share * RATIO * lost)
         wanted = {subject: int(weight) for subject, weight in _fit(weights, self._room).items() if weight >= 1}
         primaries = {group.primary if group.state is GroupState.ACTIVE else "" for group in node.map.groups.values()}
-        self._leader = primaries.pop() if len(primaries) == 1 else ""
+        # Between regions nothing is relayed: a get at ONE would leave its region.
+        self._leader = primaries.pop() if len(primaries) == 1 and not node.map.round_trip_ms else ""
         wants_relays = bool(wanted) and self._leader == node.config.id and node.now_ns < self._busy_until_ns
         if wants_relays != node.wants_relays:
             node.wants_relays = wants_relays

@@ -33,7 +33,6 @@ from nodes.groups.snapshot import Snapshots
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.store import Recovered
 from nodes.replica import Replica
-from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Environment
 
 
@@ -95,7 +94,7 @@ class Membership(TimedComponent):
         )
         recovered = replace(recovered or Recovered(), parts=node.parts)
         replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)
-        replica.log.lease.set_length(lease_length_ms(node.map, node.knobs))
+        replica.log.lease.on_map(node.map, node.knobs)
         node.replicas.put(replica)
         return replica
 

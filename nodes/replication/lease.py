@@ -26,12 +26,8 @@ TRUSTED_NS_PER_MS = MILLISECOND_NS * 9 // 10
 """The primary trusts 90 % of a grant. The other 10 % allow for clocks that run at different rates (RL1)."""
 READING_NS = SECOND_NS
 """The lease is renewed while two reads lie within this time. Rarer reads are cheaper with a round each (RL6)."""
-
-
-def lease_length_ms(map: ShardMap, knobs: Knobs) -> int:
-    """Return the length of the grants of a node that has this map, or 0 if the cluster uses no lease."""
-    is_on = map.format >= LEASE_FORMAT and settings_of(map, knobs).read_lease
-    return min(knobs.read_lease_ms, READ_LEASE_MS_MAX) if is_on else 0
+ROUND_TRIPS = 5
+"""A grant is this many `round_trip_ms` longer. A renewal starts at half of it, and must return before 90 %."""
 
 
 class ReadLease:
@@ -50,12 +46,16 @@ class ReadLease:
         self._trusted_until_ns: dict[str, int] = {}
         """Backup -> the end of the trusted part of its grants."""
         self._read_ns = self._reading_until_ns = 0
+        self._is_kept = False
+        """Whether the lease is renewed without reads too. Between regions a round would delay a rare read."""
         self.assume_longest_grant(now_ns)
 
-    def set_length(self, length_ms: int) -> None:
-        """Adopt the result of `lease_length_ms`. Earlier grants of this replica stay in force (RL3)."""
-        self._length_ms = length_ms
-        if not length_ms:
+    def on_map(self, map: ShardMap, knobs: Knobs) -> None:
+        """Adopt the length of grants, which is 0 without a lease. Earlier grants stay in force (RL3)."""
+        is_on = map.format >= LEASE_FORMAT and settings_of(map, knobs).read_lease
+        length_ms = min(knobs.read_lease_ms + ROUND_TRIPS * map.round_trip_ms, READ_LEASE_MS_MAX)
+        self._length_ms, self._is_kept = length_ms if is_on else 0, map.round_trip_ms > 0
+        if not is_on:
             self.until_ns, self.renew_ns = 0, NEVER_NS
 
     # ---- a backup ----
@@ -91,6 +91,8 @@ class ReadLease:
         if self._length_ms and node in trusted:  # no seal asks a learner
             trusted[node] = max(trusted[node], sent_ns + length_ms * TRUSTED_NS_PER_MS)
             self.until_ns = sorted(trusted.values())[-self._needed]
+            if self._is_kept and self.renew_ns == NEVER_NS:
+                self.renew_ns = sent_ns + self._length_ms * MILLISECOND_NS // 2
 
     def covers_read(self, now_ns: int) -> bool:
         """Note a read, and return whether it needs no round. The clock must be read after its arrival (RL2)."""
@@ -103,7 +105,7 @@ class ReadLease:
 
     def take_renewal(self, now_ns: int) -> bool:
         """Return whether to start a round for new grants: when half a grant has passed, while reads go on (RL6)."""
-        if now_ns >= self._reading_until_ns:
+        if now_ns >= self._reading_until_ns and not self._is_kept:
             self.renew_ns = NEVER_NS
             return False
         half_ns = self._length_ms * MILLISECOND_NS // 2

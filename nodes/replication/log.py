@@ -257,11 +257,11 @@ class ReplicatedLog(LocalLog):
             return False
         if progress.incarnations.get(ack.node) != ack.incarnation:  # a new disk is not the member that it replaces (R8)
             return False
-        now_ns = self.clock()
+        now_ns, renew_ns = self.clock(), self.lease.renew_ns
         progress.on_acknowledgement(ack, now_ns)
         if ack.lease_ms:
             self.lease.on_grant(ack.node, ack.primary_sent_ns, ack.lease_ms)
-        return self._commit_and_reply() or progress.keepalive_ns <= now_ns
+        return self._commit_and_reply() or progress.keepalive_ns <= now_ns or self.lease.renew_ns != renew_ns
 
     # ---- 4: commit and reply ----
 

@@ -14,13 +14,13 @@ from functools import partial
 
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.heartbeat import PROBE, Heartbeat, decode_heartbeat
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.shard_map import NodeState, suspect_after_ns
 from nodes.context import Context
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import suspicion_of
 
 SILENCE_NS = 100 * MILLISECOND_NS
-"""A watched node is probed after this long without a message, and has this long to reply."""
+"""A watched node is probed after this long without a message, and has this long and a round trip to reply."""
 NO_REPLY = "it draws requests, and its backups get no reply"
 
 
@@ -73,7 +73,7 @@ class Lookout:
             silence_ns = node.now_ns - peer.heard_ns
             if silence_ns < SILENCE_NS or not (peer.followed_in or id in strays):
                 continue
-            is_overdue = silence_ns >= node.knobs.suspect_after_ms * MILLISECOND_NS
+            is_overdue = silence_ns >= suspect_after_ns(node.map, node.knobs)
             if peer.followed_in and is_overdue and self._is_silent(peer):
                 node.add_effect(suspicion_of(node, id, peer.followed_in, NO_REPLY))
             peer.probed_ns = peer.probed_ns or node.now_ns
@@ -98,4 +98,5 @@ class Lookout:
         ]
 
     def _is_silent(self, peer: Peer) -> bool:
-        return 0 < peer.probed_ns <= self._node.now_ns - SILENCE_NS
+        node = self._node
+        return 0 < peer.probed_ns <= node.now_ns - SILENCE_NS - node.map.round_trip_ms * MILLISECOND_NS

@@ -357,6 +357,22 @@ def test_five_reads_a_second_need_no_round_and_an_idle_group_sends_nothing() -> 
     assert stage.sent == []
 
 
+def test_between_regions_even_a_rare_read_needs_no_round_and_the_longer_lease_is_awaited() -> None:
+    stage = Leased(read_lease_ms=100)
+    stage.cluster.order(stage.client, "config", round_trip_ms=80)
+    stage.rest(3000)
+    for pause_ms in range(1100, 2000, 130):  # at every phase of the keepalives
+        stage.rest(pause_ms)
+        stage.cut_off()
+        stage.rest(150)
+        stage.assert_leased()
+        stage.is_lost = lambda *_: False
+    stage.rest(1000)
+    stage.cut_off()
+    stage.replace_primary()
+    stage.assert_not_stale()
+
+
 @pytest.mark.parametrize("reason", ["the setting", "format 1"])
 def test_without_a_lease_every_read_needs_a_backup(reason: str) -> None:
     stage = Leased(starts_in_oldest_format=reason == "format 1")

@@ -11,7 +11,7 @@ from coordinator import view as cluster_view
 from coordinator.admin import upgrade
 from coordinator.admin import verbs as admin
 from nodes.groups import hand_over as hand_overs
-from nodes.replication import follower
+from nodes.replication import follower, lease
 from nodes.replication.local_log import Status
 from tests.chaos.checker import check_exactly_once
 from tests.chaos.cycles import check_transactions
@@ -97,6 +97,8 @@ def run(
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(patch.object(module, name, getattr(module, name) // shape.haste))
+            # A wait for longer grants than anybody makes would hide faults of the lease.
+            hasty.enter_context(patch.object(lease, "READ_LEASE_MS_MAX", 100))
             return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks, has_refreshes)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)

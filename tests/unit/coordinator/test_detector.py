@@ -161,6 +161,17 @@ def test_a_frozen_node_is_down_after_three_probes_without_a_reply() -> None:
     assert watch.detector.down == {"n1"}
 
 
+def test_between_regions_a_stall_of_three_seconds_is_no_outage() -> None:
+    watch = Watch()
+    watch.detector.settings = Settings(5.0, 3, 3, round_trip_ms=80)
+    watch.silent.add("n1")
+    watch.suspect("n1")
+    watch.run(3, "n2")
+    assert watch.detector.down == set()
+    watch.run(0.3, "n2")
+    assert watch.detector.down == {"n1"}
+
+
 @pytest.mark.parametrize("replies", [0, 1, 2])
 def test_one_reply_ends_a_suspicion(replies: int) -> None:
     watch = Watch()
