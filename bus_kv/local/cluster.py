@@ -70,6 +70,8 @@ class LocalCluster:
     - `metrics_port` is the Prometheus port of c1. The nodes use the following ports.
     """
 
+    coordinator_ids: Sequence[str] = (COORDINATOR,)
+
     def __init__(
         self,
         folder: Path | str | None = None,
@@ -99,21 +101,24 @@ class LocalCluster:
         self.metrics_ports: dict[str, int] = {}
         """The Prometheus port of each process."""
         if metrics_port is not None:
-            ids = (COORDINATOR, *self.node_ids)
+            ids = (*self.coordinator_ids, *self.node_ids)
             self.metrics_ports = {id: metrics_port + i for i, id in enumerate(ids)}
         self._connection = connection
         self._guard = Guard(None if folder else self.folder)
-        self._nats = None if connection else NatsServer(self.folder / "nats", port=port, guard=self._guard)
+        self._nats = {} if connection else {_NATS_NAME: NatsServer(self.folder / "nats", port=port, guard=self._guard)}
+        """The NATS servers that this cluster runs, by their names in `pids`."""
         self._lock = -1
         self._background: Background[LocalCluster]
 
     @property
     def connection(self) -> ConnectOptions:
         """The connection options. Available once the cluster is started."""
-        if self._connection is None:
-            assert self._nats is not None
-            return ConnectOptions(servers=(self._nats.url,), root=self._root)
-        return self._connection
+        return self._connection or ConnectOptions(servers=(self._nats[_NATS_NAME].url,), root=self._root)
+
+    def connection_of(self, id: str) -> ConnectOptions:
+        """Return the options with which a child process connects."""
+        del id
+        return self.connection
 
     @property
     def url(self) -> str:
@@ -151,7 +156,7 @@ class LocalCluster:
         try:
             await self._guard.start()
             await self._start_nats()
-            for id in (COORDINATOR, *self.node_ids):
+            for id in (*self.coordinator_ids, *self.node_ids):
                 self.children[id] = self._child(id)
                 await self.children[id].start()
         except BaseException:
@@ -159,25 +164,34 @@ class LocalCluster:
             raise
 
     async def _start_nats(self) -> None:
-        if self._nats is not None:
-            await _start(self._nats)
+        if not self._nats:
+            bus = NatsBus(self.connection)
+            await bus.open(_NATS_DEADLINE_S)
+            await bus.close()
             return
-        bus = NatsBus(self.connection)
-        await bus.open(_NATS_DEADLINE_S)
-        await bus.close()
+        # Other servers would not have the shard map that belongs to the nodes' data.
+        earlier = {store.parent.name for store in self.folder.glob("*/jetstream")}
+        if others := sorted(earlier - {server.name for server in self._nats.values()}):
+            raise ClusterError(
+                f"the cluster in {self.folder} had other NATS servers ({', '.join(others)}): start it with the same "
+                "regions as before, or choose another data directory"
+            )
+        for server in self._nats.values():
+            await _start(server)
 
     def _child(self, id: str) -> Child:
         settings = [f"--knob={name}={value}" for name, value in self._knobs.items()]
-        arguments = ["--id", id, *self.connection.argv(), *settings]
+        connection = self.connection_of(id)
+        arguments = ["--id", id, *connection.argv(), *settings]
         if id in self.metrics_ports:
             arguments.append(f"--metrics-port={self.metrics_ports[id]}")
         if id in self.node_ids:
-            argv = module_argv("nodes", *arguments, "--data", str(self.folder / id))
+            argv = module_argv("nodes", *arguments, "--data", str(self.folder / id), *self._options_of_node(id))
         else:
             argv = module_argv("coordinator", *arguments)
         env = {
             **module_env(),
-            **self.connection.env(),
+            **connection.env(),
             # Developers read these logs directly.
             "BUS_KV_LOG_FORMAT": os.environ.get("BUS_KV_LOG_FORMAT") or "text",
             # Jaeger labels spans with the service name only.
@@ -186,10 +200,15 @@ class LocalCluster:
         }
         return Child(id, argv, env, self.folder / f"{id}.log", self._guard)
 
+    def _options_of_node(self, id: str) -> list[str]:
+        del id
+        return []
+
     async def start_console(self, *options: str) -> None:
         """Start `bus-kv console` with these options, as one more child process."""
-        argv = module_argv("observability.console", "console", *self.connection.argv(), *options)
-        env = module_env() | self.connection.env() | {"OTEL_SERVICE_NAME": CONSOLE}
+        connection = self.connection_of(CONSOLE)
+        argv = module_argv("observability.console", "console", *connection.argv(), *options)
+        env = module_env() | connection.env() | {"OTEL_SERVICE_NAME": CONSOLE}
         log_path = self.folder / f"{CONSOLE}.log"
         log_path.unlink(missing_ok=True)  # it has the address of the last run
         self.children[CONSOLE] = Child(CONSOLE, argv, env, log_path, self._guard)
@@ -212,10 +231,9 @@ class LocalCluster:
     async def stop(self) -> None:
         """Stop nodes, coordinator and nats-server, in this order."""
         children = [*self.children.values()]
-        await asyncio.gather(*(c.stop() for c in children if c.name != COORDINATOR))
-        await asyncio.gather(*(c.stop() for c in children if c.name == COORDINATOR))
-        if self._nats is not None:
-            await self._nats.stop()
+        await asyncio.gather(*(c.stop() for c in children if c.name not in self.coordinator_ids))
+        await asyncio.gather(*(c.stop() for c in children if c.name in self.coordinator_ids))
+        await asyncio.gather(*(server.stop() for server in self._nats.values()))
         await self._guard.stop()
         if self._lock >= 0:
             os.close(self._lock)
@@ -270,19 +288,16 @@ class LocalCluster:
         self._process(id).signal(signal.SIGCONT)
 
     def _process(self, id: str) -> Child:
-        if id == _NATS_NAME and self._nats is not None:
-            return self._nats
-        if id not in self.children:
+        if id not in self.pids:
             raise ClusterError(f"there is no process {id!r}: choose from {', '.join(self.pids)}")
-        return self.children[id]
+        return self._nats.get(id) or self.children[id]
 
     # ---- status ----
 
     @property
     def pids(self) -> dict[str, int]:
         """Process ids by name: c1, n1, …, and nats-server if the cluster started it."""
-        pids = {name: child.pid for name, child in self.children.items()}
-        return pids if self._nats is None else {_NATS_NAME: self._nats.pid, **pids}
+        return {name: child.pid for name, child in (self._nats | self.children).items()}
 
     async def wait_healthy(self, deadline_s: float = HEALTHY_DEADLINE_S) -> Health:
         """Wait until every node is running and reports itself healthy. Return the last health reply.
@@ -330,9 +345,7 @@ class LocalCluster:
     def obituaries(self) -> dict[str, str]:
         """Return the exit reason of each process that has exited, by name."""
         ended = {name: text for name, child in self.children.items() if (text := child.obituary())}
-        if self._nats is not None and self._nats.obituary():
-            ended[_NATS_NAME] = f"nats-server exited (log: {self._nats.log_path})"
-        return ended
+        return ended | {name: f"{name} exited (log: {s.log_path})" for name, s in self._nats.items() if s.obituary()}
 
     async def watch(self, tell: Callable[[str], object]) -> None:
         """Report each process exit once. Runs until cancelled."""

@@ -59,6 +59,13 @@ def next_free_port(first: int = DEFAULT_PORT) -> int:
     raise NatsServerError(f"no free port on {_HOST} from {first} on: name another")
 
 
+def free_ports(count: int) -> list[int]:
+    """Pick any free ports, for processes that must know each other's before they start."""
+    with contextlib.ExitStack() as stack:
+        probes = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
+        return [probe.getsockname()[1] for probe in probes]
+
+
 def is_free_port(port: int) -> bool:
     with socket.socket() as probe:
         # The server sets this option too, so a port that it has just released counts as free.
@@ -87,7 +94,7 @@ class NatsServer(Child):
     """A nats-server process with JetStream. It keeps its port and data across restarts.
 
     `folder` holds the configuration, log and data. `port` defaults to a free one. `extra` and `sync_always` go to
-    `write_config`. `config` replaces the generated configuration; its paths are relative to `folder`.
+    `write_config`. The text `config` replaces the generated one; its paths are relative to `folder`.
     """
 
     def __init__(
@@ -98,14 +105,14 @@ class NatsServer(Child):
         port: int | None = None,
         extra: str = "",
         sync_always: bool = True,
-        config: Path | None = None,
+        config: str = "",
         guard: Guard | None = None,
     ) -> None:
         self.folder = folder.absolute()
         super().__init__(self.folder.name, [], {}, self.folder / "nats-server.log", guard)
         self._cwd = self.folder
         self._binary, self._port = binary, port
-        self._extra, self._sync_always, self._config = extra, sync_always, config
+        self._extra, self._sync_always, self.config = extra, sync_always, config
         self.version: Version = (0, 0, 0)
         """The server's version, set by `start`."""
 
@@ -152,9 +159,7 @@ class NatsServer(Child):
             raise
 
     def _config_text(self) -> str:
-        if self._config is not None:
-            return self._config.read_text()
-        return write_config(
+        return self.config or write_config(
             self.version,
             port=self._port or -1,
             store_dir=self.folder / "jetstream",

@@ -445,7 +445,7 @@ class NatsBus:
         return subscription
 
     def subscribe(
-        self, subject: str, on_message: Callable[[NatsMessage], object], is_optional: bool = False
+        self, subject: str, on_message: Callable[[NatsMessage], object], is_optional: bool = False, queue: str = ""
     ) -> Subscription:
         """Like `listen`, for a callback that takes one message."""
 
@@ -453,7 +453,7 @@ class NatsBus:
             name, reply = messages.subject.decode(errors="replace"), messages.replies[0].decode(errors="replace")
             on_message(NatsMessage(name, reply, messages.bodies[0], messages.headers.get(0)))
 
-        return self.listen(subject, on_messages, is_optional=is_optional)
+        return self.listen(subject, on_messages, queue, is_optional=is_optional)
 
     def set_copies(self, subscription: Subscription, copies: int) -> None:
         """Subscribe or unsubscribe until the server has this many copies. Messages in flight are still delivered."""

@@ -35,6 +35,7 @@ from tests.bench.compression import measure_compression
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.move import measure_copy, measure_moves
+from tests.bench.regions import measure_regions
 from tests.bench.rounds import Experiment
 from tests.bench.sessions import measure_sessions
 from tests.bench.size import measure_size
@@ -66,6 +67,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "size": (measure_size, _PUT),
     "failover": (measure_failovers, _PUT),
     "compression": (measure_compression, _PUT),
+    "regions": (measure_regions, _PUT),
 }
 """Name -> the measurement, and the workloads that it can run."""
 
@@ -118,6 +120,8 @@ async def experiment(
       an acknowledgement, and the share of the later puts that get one.
     - compression (Linux, ss): three nodes, each on its own NATS server, with s2_fast on the routes and without. It
       shows the bytes and the CPU time for a put of JSON or of random bytes, and for the copy of a key to a new replica.
+    - regions: the files of deploy/regions, with round trips of 30, 60 and 80 ms. It shows the latencies in each region,
+      and the pauses when links stall, are slow or are cut. A round takes about five minutes.
 
     `make bench` compares bus_kv with other stores.
 

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bus_kv.client.client import Client
-    from bus_kv.local.processes import Child
     from bus_kv.tools.bench.workloads import Setup
     from tests.bench import Rows
     from tests.bench.rounds import Experiment
@@ -44,17 +43,11 @@ _SHORT_LOG = {"log_keep_bytes": 1, "checkpoint_interval_s": 1, "flush_interval_m
 class _Zoned(LocalCluster):
     """Node n1 uses the first of the servers, n2 the second, and so on in a circle."""
 
-    def _child(self, id: str) -> Child:
-        everywhere = self.connection
-        self._connection = self.near(id) if id in self.node_ids else everywhere
-        try:
-            return super()._child(id)
-        finally:
-            self._connection = everywhere
-
-    def near(self, node: str) -> ConnectOptions:
+    def connection_of(self, id: str) -> ConnectOptions:
+        if id not in self.node_ids:
+            return self.connection
         servers = self.connection.servers
-        return replace(self.connection, servers=(servers[self.node_ids.index(node) % len(servers)],))
+        return replace(self.connection, servers=(servers[self.node_ids.index(id) % len(servers)],))
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +108,7 @@ async def _side(folder: Path, mode: str, **knobs: float) -> AsyncIterator[_Side]
             await db.admin("config", {"split_mb": 0})
             await admin.replicated(db)
             (group,) = (await db.map()).groups
-        async with bus_kv.connect(options=cluster.near(group.primary)) as db:
+        async with bus_kv.connect(options=cluster.connection_of(group.primary)) as db:
             yield _Side(servers, cluster, db)
 
 
@@ -140,7 +133,7 @@ async def _copy(folder: Path, mode: str, items: Items) -> Figures:
         await in_chunks(items, db.put_many)
         (group,) = (await db.map()).groups
         spares = [await cluster.add_node() for _ in range(2)]
-        spare = next(id for id in spares if cluster.near(id) != cluster.near(group.primary))
+        spare = next(id for id in spares if cluster.connection_of(id) != cluster.connection_of(group.primary))
         await until_idle(cluster)
         before = side.totals()
         await admin.move(db, group.id, min({*group.members} - {group.primary}), spare)

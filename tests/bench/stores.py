@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING, Any
 import bus_kv
 from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import ClusterError, LocalCluster
+from bus_kv.local.nats_server import free_ports
 from bus_kv.local.processes import Child, Guard
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT
 from bus_kv.tools.cli.command import CommandFailed
-from tests.support.nats_cluster import NatsCluster, free_ports
+from tests.support.nats_cluster import NatsCluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from bus_kv.client.admin import why_not_settled
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
+from bus_kv.local.link import Link
 from bus_kv.local.nats_program import NatsServerError
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.protocol.format import FORMAT
@@ -24,7 +25,6 @@ from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.subjects import Subjects
 from tests.chaos.disks import Disks
 from tests.chaos.history import group_of, hot_key
-from tests.chaos.link import Link
 from tests.chaos.map_events import MapEvents
 from tests.support.nats_cluster import NatsCluster
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bus_kv.client.client import Client
-    from bus_kv.local.processes import Child
 
 COORDINATORS = (COORDINATOR, "c2")
 FAILURES = (BusKVError, NatsServerError, TimeoutError)
@@ -143,15 +142,8 @@ class ChaosCluster(LocalCluster):
         if server.pid is not None:
             self._guard.watch(server.pid)
 
-    def _child(self, id: str) -> Child:
-        """Create a process that connects through its link, if it has one."""
-        direct = self.connection
-        if id in self.links:
-            self._connection = replace(direct, servers=(self.links[id].url,))
-        try:
-            return super()._child(id)
-        finally:
-            self._connection = direct
+    def connection_of(self, id: str) -> ConnectOptions:
+        return replace(self.connection, servers=(self.links[id].url,)) if id in self.links else self.connection
 
     async def stop(self) -> None:
         for link in self.links.values():

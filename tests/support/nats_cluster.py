@@ -1,14 +1,12 @@
 """Several local NATS servers, for tests and benchmarks."""
 
 import asyncio
-import contextlib
 import json
-import socket
 from pathlib import Path
 from typing import Self
 
 from bus_kv.local.nats_program import Version
-from bus_kv.local.nats_server import NatsServer
+from bus_kv.local.nats_server import NatsServer, free_ports
 
 _HOST = "127.0.0.1"
 
@@ -58,15 +56,6 @@ class NatsCluster:
 
     async def stop(self) -> None:
         await asyncio.gather(*(server.stop() for server in self.servers))
-
-
-def free_ports(count: int) -> list[int]:
-    """Pick ports for the servers of a cluster, which must know all of them before they start."""
-    with contextlib.ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind((_HOST, 0))
-        return [probe.getsockname()[1] for probe in probes]
 
 
 def _route_config(name: str, port: int, routes: list[str], compression: str) -> str:

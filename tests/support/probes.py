@@ -1,18 +1,10 @@
 """Requests to the HTTP port of a node or coordinator."""
 
 import asyncio
-import socket
 import urllib.error
 import urllib.request
-from contextlib import ExitStack
 
 from tests.support.cluster import until
-
-
-def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
-        return [probe.getsockname()[1] for probe in probes]
 
 
 async def probe(port: int, path: str) -> tuple[int, str]:

@@ -20,6 +20,7 @@ from bus_kv.tools.cli import (
     data,
     doctor,
     dump,
+    links,
     load,
     lock,
     operations,
@@ -176,6 +177,13 @@ _add_group(
     cls=_ListByDefault,
 )
 _add_group("failover", "Replace the primary of a group.", admin.failover_run)
+_add_group(
+    "links",
+    "Cut and mend the links between the regions of `bus-kv up --regions`.",
+    links.links_list,
+    links.links_cut,
+    links.links_mend,
+)
 _add_group("config", "Show or change settings.", admin.config_get, admin.config_set)
 _add_group(
     "upgrade", "Follow and finish an upgrade to another release.", upgrade.upgrade_status, upgrade.upgrade_finish

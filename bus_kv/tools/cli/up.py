@@ -16,6 +16,7 @@ from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.nats_program import find_nats_cli, get_nats_server
 from bus_kv.local.nats_server import is_free_port, next_free_port
 from bus_kv.local.processes import module_argv, module_env
+from bus_kv.local.regions import RegionalCluster
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, UsageError, in_thread
 from bus_kv.tools.cli.jaeger import ENDPOINT, running_jaeger
@@ -26,6 +27,7 @@ PORT = typer.Option(min=1, max=65_535, help="port of the nats-server; default: 4
 METRICS_PORT = typer.Option(
     envvar="BUS_KV_METRICS_PORT", min=1, max=65_000, help="Prometheus port of c1; n1, n2, … use the following ports"
 )
+REGIONS = typer.Option(metavar="A,B,C", help="spread the cluster over three regions, 30, 60 and 80 ms apart")
 
 
 async def up(
@@ -36,6 +38,7 @@ async def up(
     metrics_port: Annotated[int | None, METRICS_PORT] = None,
     traces: Annotated[bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")] = False,
     console: Annotated[bool, typer.Option(help="serve the console on loopback")] = True,
+    regions: Annotated[str | None, REGIONS] = None,
 ) -> None:
     """Run a development cluster in the foreground: nats-server, a coordinator, nodes and the console.
 
@@ -43,15 +46,22 @@ async def up(
     If nats-server is not installed, it is fetched with Go or apt-get. The data in --data is kept for the next start.
     With --json, the command prints one document once the cluster is healthy.
 
+    With --regions, each region has its own NATS servers and a coordinator, and its clients use the next free port.
+    `bus-kv links cut` cuts a region off. See docs/how-to/regions.md.
+
     - `bus-kv up`
     - `bus-kv up --nodes 1 --port 4333 --data /tmp/try`
     - `bus-kv up --nats nats://127.0.0.1:4222`
     - `bus-kv up --traces`
+    - `bus-kv up --regions eu,us,ap`
     """
     options = call.options
     if call.names_nats:
-        if port is not None:
-            raise UsageError("--port is for a new nats-server, and --nats or $BUS_KV_NATS names another: leave out one")
+        if port is not None or regions is not None:
+            option = "--port" if regions is None else "--regions"
+            raise UsageError(
+                f"{option} is for a new nats-server, and --nats or $BUS_KV_NATS names another: leave out one"
+            )
         cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
     else:
         if port is not None and not is_free_port(port):
@@ -61,7 +71,14 @@ async def up(
             )
         await in_thread(lambda: get_nats_server(call.out.note))
         port = port or next_free_port()
-        cluster = LocalCluster(data, nodes=nodes, root=options.root, port=port, metrics_port=metrics_port)
+        if regions is None:
+            cluster = LocalCluster(data, nodes=nodes, root=options.root, port=port, metrics_port=metrics_port)
+        else:
+            ports = [port, second := next_free_port(port + 1), next_free_port(second + 1)]
+            names = regions.split(",")
+            cluster = RegionalCluster(
+                data, names, nodes=nodes, root=options.root, ports=ports, metrics_port=metrics_port
+            )
     stop = stop_event()
     async with contextlib.AsyncExitStack() as stack:
         jaeger_url = ""
@@ -87,6 +104,10 @@ def _print_summary(call: Call, cluster: LocalCluster) -> None:
     out, names = call.out, ", ".join(cluster.pids)
     origin = "" if call.names_nats else " (started here)"
     out.line(f"NATS       {', '.join(_server_urls(cluster))}{origin}")
+    if isinstance(cluster, RegionalCluster):
+        for name, region in cluster.regions.items():
+            ids = [id for id in (*cluster.node_ids, *cluster.coordinator_ids) if cluster.region_of(id) == name]
+            out.line(f"region     {name}: {', '.join(ids)}; clients use --nats {region.leaf.url}")
     out.line(f"processes  {names}")
     out.line(f"data       {cluster.folder}")
     if cluster.metrics_ports:
@@ -97,6 +118,10 @@ def _print_summary(call: Call, cluster: LocalCluster) -> None:
 def _server_urls(cluster: LocalCluster) -> list[str]:
     """Return the server URLs without credentials."""
     return [f"nats://{address}" for address in cluster.connection.addresses.split(", ")]
+
+
+def _regions(cluster: RegionalCluster) -> dict[str, str]:
+    return {name: region.leaf.url for name, region in cluster.regions.items()}
 
 
 async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
@@ -119,6 +144,7 @@ async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -
             "root": cluster.connection.root,
             "data": str(cluster.folder),
             "processes": cluster.pids,
+            **({"regions": _regions(cluster)} if isinstance(cluster, RegionalCluster) else {}),
             **({"console": console_url} if console_url else {}),
             **({"traces": jaeger_url} if jaeger_url else {}),
         }
@@ -165,6 +191,12 @@ def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
         call.out.line(f"""  nats{server} req {root}.put '{{"key":"pear","value":"fruit"}}'""")
     call.out.line(f"  bus-kv scan{flags}")
     call.out.line(f"  bus-kv status{flags}")
+    if isinstance(cluster, RegionalCluster):
+        first, second, _ = cluster.regions
+        call.out.line(f"  bus-kv links cut {first}{flags}")
+        there = f" --nats {_regions(cluster)[second]}" + ("" if root == "bkv" else f" --root {root}")
+        call.out.line(f"  bus-kv put pear fruit{there}")
+        call.out.line(f"  bus-kv links mend{flags}")
     call.out.line("\nPress Ctrl-C to stop. The data is kept.")
 
 

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 import bus_kv
+from bus_kv.local.nats_server import free_ports
 from tests.clients import programs
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, REPOSITORY, environment, run_module, start_module
-from tests.support.probes import free_ports
 
 URL = "nats://127.0.0.1:4222"
 VARYING = ("node", "time", "request_id", "state", "from")

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import bus_kv
-from tests.chaos.link import Link
+from bus_kv.local.link import Link
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S, Fork, start_fork
 from tests.support.replicas import FAST_DETECTION

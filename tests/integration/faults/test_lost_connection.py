@@ -13,11 +13,11 @@ import uvloop
 
 import bus_kv
 from bus_kv.core.machine import Responded
+from bus_kv.local.link import Link
 from bus_kv.runtime import nats_client
 from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus, NatsMessage
-from tests.chaos.link import Link
 from tests.support.cluster import until
 from tests.support.command import DEADLINE_S
 

@@ -122,7 +122,7 @@ async def plain_nats(nats_binary: Path, tmp_path: Path) -> AsyncIterator[NatsSer
     """A server without JetStream that accepts user u with password p."""
     config = tmp_path / "plain.conf"
     config.write_text("authorization { user: u, password: p }\n")
-    async with NatsServer(tmp_path / "plain", binary=nats_binary, config=config) as server:
+    async with NatsServer(tmp_path / "plain", binary=nats_binary, config=config.read_text()) as server:
         yield server
 
 

@@ -21,6 +21,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import bus_kv
 from bus_kv.errors import PreconditionFailed
+from bus_kv.local.nats_server import free_ports
 from observability.catalogue import (
     CLIENT_DURATION,
     COUNTER,
@@ -31,7 +32,6 @@ from observability.catalogue import (
     prometheus_label,
 )
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.probes import free_ports
 
 KINDS = {"sum": COUNTER, "gauge": GAUGE, "histogram": HISTOGRAM}
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from bus_kv.local.nats_server import NatsServer
+from bus_kv.local.nats_server import NatsServer, free_ports
 from tests.support.cluster import Cluster, cluster_on
-from tests.support.probes import free_ports, probe, until_probe
+from tests.support.probes import probe, until_probe
 from tests.support.recorded import Recorder
 from tests.support.replicas import NODES
 from tests.support.slow import slow

@@ -18,10 +18,11 @@ import pytest
 import trustme
 
 from bus_kv.local.nats_program import server_version
+from bus_kv.local.nats_server import free_ports
 from bus_kv.runtime.connection import OPTIONS, SERVER_OPTIONS
 from tests.support.cluster import cluster_on, until
 from tests.support.command import REPOSITORY, environment, run_module
-from tests.support.probes import free_ports, probe, until_probe
+from tests.support.probes import probe, until_probe
 
 DEPLOY = REPOSITORY / "deploy"
 CHART = DEPLOY / "helm/bus-kv"

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from bus_kv.local.nats_server import free_ports
 from tests.support.command import DEADLINE_S, REPOSITORY, environment, run_module, start_module
-from tests.support.probes import free_ports
 
 
 @pytest.mark.usefixtures("nats_binary")

@@ -11,12 +11,12 @@ import pytest
 from nats.js.errors import APIError
 
 from bus_kv.local.nats_program import NatsServerError, find_nats_server, server_version
-from bus_kv.local.nats_server import NatsServer, next_free_port
+from bus_kv.local.nats_server import NatsServer, free_ports, next_free_port
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode, until
 from tests.support.nats import greeting
 from tests.support.nats_cluster import NatsCluster
-from tests.support.probes import free_ports, probe
+from tests.support.probes import probe
 
 NATS_CONF = Path(__file__).parents[3] / "nats.conf"
 
@@ -43,7 +43,7 @@ def current_binary(nats_binary: Path) -> Path:
 
 
 async def test_nats_conf_sets_the_expected_limits(current_binary: Path, tmp_path: Path) -> None:
-    async with NatsServer(tmp_path, binary=current_binary, config=NATS_CONF) as server:
+    async with NatsServer(tmp_path, binary=current_binary, config=NATS_CONF.read_text()) as server:
         info = await greeting(server.url)
     assert info["max_payload"] == 1 << 20
     assert info["jetstream"] is True
@@ -65,7 +65,7 @@ async def test_the_cluster_of_nats_conf_works_as_its_comment_says(current_binary
             own = text.replace("0.0.0.0:6222", f"127.0.0.1:{port}").replace("server_name: n1", f"server_name: n{host}")
             config = tmp_path / f"{host}.conf"
             config.write_text(own + (f'http: "127.0.0.1:{monitor}"' if host == 1 else ""))
-            server = NatsServer(tmp_path / f"n{host}", binary=current_binary, config=config)
+            server = NatsServer(tmp_path / f"n{host}", binary=current_binary, config=config.read_text())
             await stack.enter_async_context(server)
             assert (await greeting(server.url))["cluster"] == "bus_kv"
         await until(compresses_to_both)

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 import nats
 import pytest
 
+from bus_kv.local.nats_server import free_ports
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import SUBSCRIPTIONS_FREE, NatsBus
 from bus_kv.tools.cli.permissions import ROLES
 from tests.support.cluster import Bus, Cluster, until
 from tests.support.command import DEADLINE_S, run_module
-from tests.support.probes import free_ports, probe
+from tests.support.probes import probe
 from tests.support.roles import ROOT, flags, user
 from tests.support.secure_nats import running
 

@@ -9,13 +9,13 @@ import nats
 import pytest
 from nats.js.errors import APIError
 
+from bus_kv.local.nats_server import free_ports
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.support.cluster import Bus, Cluster, cluster_on, until
 from tests.support.command import run_module
-from tests.support.probes import free_ports
 from tests.support.roles import ROOT, flags, user
 from tests.support.secure_nats import running
 

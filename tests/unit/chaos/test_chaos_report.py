@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from bus_kv.local.link import Link
 from tests.chaos.__main__ import app
 from tests.chaos.checker import Verdict
 from tests.chaos.faults import FAULTS
 from tests.chaos.history import Call, Kind, Outcome
-from tests.chaos.link import Link
 from tests.chaos.map_events import MapEvents
 from tests.chaos.run import Injection, Report, Trial, percentile
 from tests.support.command import DEADLINE_S
