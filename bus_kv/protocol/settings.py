@@ -1,11 +1,14 @@
 """The settings of a cluster. The verb `config`, the command line and the reference all follow from `Settings`."""
 
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from typing import Annotated, NamedTuple, get_args
 
 from msgspec import Meta
 
 GROUPS_MAX = 64
+PRIMARY_ZONES_MAX = 16
+PRIMARY_ZONES_FORMAT = 2
+"""A coordinator of format 1 would drop the setting from the map."""
 FLAG = Meta(description="true or false")
 
 
@@ -22,6 +25,10 @@ class Setting(NamedTuple):
 
 
 _POSITIVE, _LIMIT = Meta(gt=0, le=10**6), Meta(ge=0, le=10**9)
+_ZONES = Meta(
+    max_length=PRIMARY_ZONES_MAX,
+    description=f"a list of at most {PRIMARY_ZONES_MAX} zones, each a name of 1 to 256 characters",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +85,18 @@ class Settings:
             "machines' clocks differ by less than 10 %. If off, no read depends on a clock.",
         ),
     ] = True
+    primary_zones: Annotated[
+        tuple[Annotated[str, Meta(min_length=1, max_length=256)], ...],
+        Setting(
+            _ZONES,
+            "the zones for primaries, best first, such as eu,us. Each primary moves to the best zone in which its "
+            "group has a healthy member, even if auto_balance is off.",
+        ),
+    ] = ()
+
+    def public(self) -> dict[str, bool | int | float | list[str]]:
+        """Return the settings as clients see them."""
+        return {**asdict(self), "primary_zones": [*self.primary_zones]}
 
 
 CLUSTER_SETTINGS: dict[str, tuple[type, Setting]] = {

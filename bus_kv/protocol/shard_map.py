@@ -490,7 +490,7 @@ class ShardMap:
             groups=[public_group(self.groups[id]) for id in sorted(self.groups)],
             shards=self.public_shards(shards),
             nodes=[public_node(self.nodes[id]) for id in sorted(self.nodes)],
-            settings=asdict(self.settings) if self.settings else {},
+            settings=self.settings.public() if self.settings else {},
             staged={n: PublicStaging(s.target, s.since_ms, bool(s.reveal)) for n, s in sorted(self.staged.items())},
         )
 

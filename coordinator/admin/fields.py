@@ -12,6 +12,7 @@ from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.format import require_format
 from bus_kv.protocol.public_map import LIMITS, LIMITS_FORMAT
 from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.protocol.settings import PRIMARY_ZONES_FORMAT
 from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap, majority
 
 
@@ -68,6 +69,14 @@ def keyspace_settings(request: KeyspaceSettings, now: Keyspace, map: ShardMap) -
             f"{nodes}: add nodes first, or set min_copies to {nodes}"
         )
     return wanted
+
+
+def check_primary_zones(zones: tuple[str, ...], map: ShardMap) -> None:
+    """A zone without nodes is allowed, because they may come later."""
+    if repeated := [zone for zone in zones if zones.count(zone) > 1]:
+        raise MalformedRequest(f"primary_zones has {repeated[0]!r} more than once: name each zone once, best first")
+    if zones:
+        require_format(map.format, PRIMARY_ZONES_FORMAT, "primary_zones")
 
 
 # ---- bounds of new shards ----

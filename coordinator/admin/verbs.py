@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -368,6 +368,7 @@ class Admin:
     def _config(self, request: admin.ConfigRequest, map: ShardMap) -> Check:
         name = request.keyspace
         given = {setting: value for setting in CLUSTER_SETTINGS if (value := getattr(request, setting)) is not UNSET}
+        fields.check_primary_zones(given.get("primary_zones", ()), map)
 
         def change(old: ShardMap) -> ShardMap:
             cluster = replace(settings_of(old, self._view.knobs), **given)
@@ -377,7 +378,7 @@ class Admin:
             return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
 
         def check(new: ShardMap) -> Result | None:
-            is_done, cluster = change(new) is new, asdict(settings_of(new, self._view.knobs))
+            is_done, cluster = change(new) is new, settings_of(new, self._view.knobs).public()
             if is_done and "groups" in given:
                 expedite_spare_groups(new, self._view)
             return {"keyspace": name, **unshaped(new.keyspaces[name].public()), **cluster} if is_done else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import textwrap
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, get_origin
 
 import typer
 
@@ -115,6 +115,8 @@ def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
         return f"{majority(settings['replication_factor'])} (a majority)"
     if name in LIMITS and value is None:
         return "none"
+    if isinstance(value, list):
+        return ",".join(value) or "none"
     if isinstance(value, bool):
         return "on" if value else "off"
     return None if value is None else str(value)
@@ -151,16 +153,28 @@ async def config_set(
     - `bus-kv config set consistency one`
     - `bus-kv config set replication_factor 5 --keyspace default`
     - `bus-kv config set groups 3`
+    - `bus-kv config set primary_zones eu,us`
     """
     settings = await call.admin("config", {"keyspace": keyspace, str(name): _parse_setting(name, value)})
     call.out.document(settings)
     owner = f"keyspace {keyspace}" if name in _KEYSPACE_SETTINGS else "the cluster"
     call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
+    if name == "primary_zones" and settings[name]:
+        await _warn_of_empty_zones(call, settings[name])
+
+
+async def _warn_of_empty_zones(call: Call, zones: list[str]) -> None:
+    map = await call.with_client(lambda db: db.map())
+    known = sorted({node.zone for node in map.nodes if node.zone})
+    if empty := [zone for zone in zones if zone not in known]:
+        advice = f"check the spelling; the nodes are in {', '.join(known)}" if known else "start the nodes with --zone"
+        call.out.warning(f"no node is in zone {' or '.join(empty)}: {advice}")
 
 
 def _setting_help(name: str) -> str:
     (kind, setting), default = CLUSTER_SETTINGS[name], getattr(settings_of(ShardMap(), Knobs()), name)
     values = " (on, off)" if kind is bool else f" (default {default:g})" if default else ""
+    values = " (a list, or none)" if get_origin(kind) is tuple else values
     line = f"- {name}{values}: {setting.help}"
     return textwrap.fill(line, 116, initial_indent=" " * 4, subsequent_indent=" " * 6)
 
@@ -170,7 +184,7 @@ config_set.__doc__ = str(config_set.__doc__).replace(
 )
 
 
-def _parse_setting(name: str, text: str) -> str | float | bool | None:
+def _parse_setting(name: str, text: str) -> str | float | bool | list[str] | None:
     if name in LIMITS and text == "none":
         return None
     kind = CLUSTER_SETTINGS[name][0] if name in CLUSTER_SETTINGS else int
@@ -178,6 +192,8 @@ def _parse_setting(name: str, text: str) -> str | float | bool | None:
         if text not in [*Level]:
             raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
         return text
+    if get_origin(kind) is tuple:
+        return [] if text == "none" else [item.strip() for item in text.split(",")]
     if kind is bool:
         if text not in ("on", "off"):
             raise typer.BadParameter(f"{text!r} is neither on nor off")

@@ -108,6 +108,7 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
         "split_mb": 256,
         "split_load": 5000,
         "groups": 1,
+        "primary_zones": [],
     }
     ran = await cluster.command("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"
@@ -121,6 +122,16 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
     assert (await cluster.command("config", "set", "read_lease", "off")).text == "read_lease of the cluster is off\n"
     assert (await cluster.bus.ok("map"))["settings"]["read_lease"] is False
     await cluster.admin("config", read_lease=True)
+
+
+async def test_config_sets_the_zones_for_primaries_and_warns_of_one_without_nodes(cluster: Cluster) -> None:
+    ran = await cluster.command("config", "set", "primary_zones", "eu, us")
+    assert ran.text == "primary_zones of the cluster is eu,us\n"
+    assert "no node is in zone eu or us: start the nodes with --zone" in ran.err
+    assert (await cluster.command("config", "get", "--json")).document()["primary_zones"] == ["eu", "us"]
+    ran = await cluster.command("config", "set", "primary_zones", "none")
+    assert (ran.text, ran.err) == ("primary_zones of the cluster is none\n", "")
+    assert (await cluster.bus.ok("map"))["settings"]["primary_zones"] == []
 
 
 async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> None:

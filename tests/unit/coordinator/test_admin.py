@@ -109,6 +109,10 @@ def test_an_invalid_request_is_refused_at_once(verb: str, fields: dict[str, Any]
     ("verb", "fields", "code", "text"),
     [
         ("config", {"groups": True}, "MALFORMED_REQUEST", "groups must be a whole number from 0 to 64"),
+        ("config", {"primary_zones": "eu"}, "MALFORMED_REQUEST", "primary_zones must be a list"),
+        ("config", {"primary_zones": ["eu", ""]}, "MALFORMED_REQUEST", "primary_zones must be a list"),
+        ("config", {"primary_zones": [*"abcdefghijklmnopq"]}, "MALFORMED_REQUEST", "at most 16 zones"),
+        ("config", {"primary_zones": ["eu", "us", "eu"]}, "MALFORMED_REQUEST", "has 'eu' more than once"),
         ("config", {"read_lease": 1}, "MALFORMED_REQUEST", "read_lease must be true or false"),
         ("config", {"heartbeat_interval_s": 0}, "MALFORMED_REQUEST", "must be a number from 0.05 to 3600"),
         ("split", {"shard": "s1", "at": 7}, "MALFORMED_REQUEST", "at must be a key, as text or bytes"),
