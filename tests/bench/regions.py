@@ -209,8 +209,10 @@ async def _cuts(regions: _Regions, note: Callable[[str, str, float], None]) -> N
             await asyncio.sleep(CUT_S)
         note(trial, "longest pause elsewhere, s", writes.pause_s(*{*REGIONS} - {lost}))
         mended_s = time.monotonic()
-        await regions.settle(best)
+        async with regions.writing() as writes:
+            await regions.settle(best)
         note(trial, "from the mend until all is as before, s", time.monotonic() - mended_s)
+        note(trial, "longest pause elsewhere meanwhile, s", writes.pause_s(*{*REGIONS} - {lost}))
 
     for lost in REGIONS:
         await regions.settle("eu")
