@@ -21,7 +21,7 @@ Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], Shard
 """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
 
 Condition: TypeAlias = Literal["hot shard", "small shards", "busy group", "spare group", "below floor"]
-Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again"]
+Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again", "return"]
 ALL_MEMBERS_NS = SECOND_NS
 """How long a gain waits for all members of the taker before a majority is enough (H4)."""
 OVERDUE_NS = 3 * SECOND_NS
@@ -185,6 +185,8 @@ class Observations:
 
     beats: dict[str, Heartbeat] = field(default_factory=dict)
     """Newest heartbeat of every node."""
+    reported_ns: dict[str, int] = field(default_factory=dict)
+    """Node -> when that heartbeat arrived. Unlike `heard_ns`, it ignores probes, whose replies list no replicas."""
     former: dict[str, Heartbeat] = field(default_factory=dict)
     """Node -> the last heartbeat from its previous disk."""
     coordinators: dict[str, CoordinatorBeat] = field(default_factory=dict)
@@ -201,6 +203,8 @@ class Observations:
     """Nodes whose disk is full."""
     quarantined: set[str] = field(default_factory=set)
     """Flapping nodes, which get no new replicas for now."""
+    is_flapping: Callable[[str], bool] = lambda _: False
+    """Whether a node has failed so often lately that its zone is no reason to make it primary."""
     heard_ns: Callable[[str], int] = lambda _: 0
     """Time of a node's last sign of life."""
     down_at_ns: Callable[[str], int] = lambda _: 0
@@ -295,6 +299,8 @@ class Work:
     """The map version that the last tick found balanced. Heartbeats do not rerun the planners for it."""
     layout_due: bool = False
     """Whether a new cluster has waited long enough for more nodes."""
+    is_forecast: bool = False
+    """Whether the planners run on a model, whose members have no reports and count as caught up."""
 
     def hand_over(self, group: str, map: ShardMap) -> HandOverProgress | None:
         """Return the progress of the hand-over in which a group is the giver or the taker."""

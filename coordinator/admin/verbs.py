@@ -161,6 +161,10 @@ class Admin:
         self._want(self._view.requests.changes, (verb, about), checked)
         return lambda map: refusals[0] if refusals else check(map)
 
+    def _keep_primary(self, group: str) -> None:
+        """Keep `primary_zones` from undoing an operator's change of primary at once."""
+        self._view.work.delays.block("return", [group], self._view.knobs.tidy_after_s)
+
     # ---- one method per verb ----
 
     def _failover(self, request: admin.AboutGroup, map: ShardMap) -> Check:
@@ -172,6 +176,7 @@ class Admin:
             raise ShardUnavailable(
                 f"group {group.id} has no other member to take over: {remedy}, and wait until it has one"
             )
+        self._keep_primary(group.id)
         self._view.requests.failovers.add(group.id)
         self._cleanups.append(partial(self._view.requests.failovers.discard, group.id))
         return partial(
@@ -181,6 +186,7 @@ class Admin:
     def _transfer(self, request: admin.TransferRequest, map: ShardMap) -> Check:
         group = fields.named_group(request.shard, map)
         to = fields.named_member("to", request.to, group)
+        self._keep_primary(group.id)
         self._want(self._view.requests.transfers, group.id, to)
         return partial(_served, request.shard, group.id, lambda new: new.primary == to)
 
@@ -381,6 +387,8 @@ class Admin:
             is_done, cluster = change(new) is new, settings_of(new, self._view.knobs).public()
             if is_done and "groups" in given:
                 expedite_spare_groups(new, self._view)
+            if is_done and "primary_zones" in given:
+                self._view.work.delays.block("return", new.groups, 0)  # ends the waits of `_keep_primary`
             return {"keyspace": name, **unshaped(new.keyspaces[name].public()), **cluster} if is_done else None
 
         change(map)  # raises for invalid values

@@ -27,12 +27,13 @@ from coordinator.shards.layout import is_inside, next_name, with_merge, with_spl
 from coordinator.shards.ranges import with_shards
 from coordinator.view import ClusterView, Delays
 
-DUTIES = (node_planners.drain, shard_planners.other_factor)
+DUTIES = (node_planners.drain, shard_planners.other_factor, node_planners.return_primaries)
 """Planners for operator requests. They run even if the cluster is not at rest or `auto_balance` is off."""
 PLANNERS = (
     # Adjust the number of groups before moving replicas, so that data is copied only once.
     shard_planners.missing_group,
     shard_planners.spare_group,
+    node_planners.reach_primary_zone,
     node_planners.spread_over_zones,
     node_planners.even_replicas,
     shard_planners.even_group_bytes,
@@ -279,7 +280,8 @@ class Forecast:
 
     def __init__(self, map: ShardMap, view: ClusterView) -> None:
         self._loads = _ForecastLoads(view.loads, map)
-        requests, work = replace(view.requests, rebalance=True), replace(view.work, delays=deepcopy(view.work.delays))
+        requests = replace(view.requests, rebalance=True)
+        work = replace(view.work, delays=deepcopy(view.work.delays), is_forecast=True)
         self.view = replace(view, on_probation=set(), loads=self._loads, requests=requests, work=work)
         self.steps: list[RebalanceStep] = []
         self.work = 0

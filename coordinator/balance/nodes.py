@@ -92,6 +92,21 @@ def drain(map: ShardMap, view: ClusterView) -> list[Step]:
     return []
 
 
+def return_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
+    """Move primaries to a better zone of `primary_zones`. No other planner moves one to a zone of another rank."""
+    if not roles.primary_zones(map):
+        return []
+    steps: list[Step] = []
+    led = Counter(group.primary for group in map.groups.values())
+    for id, group in sorted(map.groups.items()):
+        better = roles.better_placed(group, map, view)
+        if ready := [m.node for m in better if view.work.is_forecast or roles.keeps_up(group, m, view)]:
+            best = min(ready, key=lambda n: (roles.rank_of(n, map), (led[n] + 1) / map.nodes[n].weight, n))
+            led[best] += 1
+            steps.append(Lead(id, best))
+    return steps
+
+
 def even_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
     """Even out the number of primaries per node. Prefer nodes with few replicas."""
     led = Counter(group.primary for group in map.groups.values())
@@ -108,8 +123,9 @@ def even_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
 
 
 def _able(group: Group, map: ShardMap, view: ClusterView) -> list[str]:
-    """Return the members that may become primary."""
-    return [m.node for m in roles.fittest(group.members, view) if not _is_leaving(m.node, map)]
+    """Return the members that may become primary for the sake of balance."""
+    beside = roles.beside_primary(group, map)
+    return [m.node for m in roles.fittest(group.members, map, view) if m in beside and not _is_leaving(m.node, map)]
 
 
 def even_node_load(map: ShardMap, view: ClusterView) -> list[Step]:
@@ -142,14 +158,35 @@ def _is_leaving(node: str, map: ShardMap) -> bool:
     return node in map.nodes and map.nodes[node].state is NodeState.DRAINING
 
 
+def reach_primary_zone(map: ShardMap, view: ClusterView) -> list[Step]:
+    """Move a replica to the best zone of `primary_zones` that has a fit node, if its group has none there."""
+    if not roles.primary_zones(map):
+        return []
+    load = roles.replica_counts(map.groups.values())
+    able = _zoned_nodes(map, view, load)
+    for id, group in sorted(map.groups.items()) if able else ():
+        nodes = roles.nodes_of(group)
+        if roles.rank_of(able[0].id, map) < roles.best_rank(nodes, map):
+            sharing = roles.sharing_a_zone(group.members, map.nodes)
+            source = max(nodes, key=lambda n: (n in sharing, roles.rank_of(n, map), n != group.primary, load[n], n))
+            return [MoveReplica(id, source, able[0].id)]
+    return []
+
+
+def _zoned_nodes(map: ShardMap, view: ClusterView, load: Counter[str]) -> list[Node]:
+    """Return the nodes that have a zone and may get a replica: the best zone first, then the emptiest node."""
+    unfit = _unfit(view)
+    able = [node for id, node in map.nodes.items() if node.state is NodeState.UP and node.zone and id not in unfit]
+    return sorted(able, key=lambda node: roles.preference(node, set(), load, map))
+
+
 def spread_over_zones(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move a replica that shares its zone with another one to a zone in which its group has none.
 
     The other balancing planners never make more replicas share a zone, so they do not undo this.
     """
-    unfit, load = _unfit(view), roles.replica_counts(map.groups.values())
-    able = [node for id, node in map.nodes.items() if node.state is NodeState.UP and node.zone and id not in unfit]
-    able.sort(key=lambda node: roles.preference(node, set(), load))
+    load = roles.replica_counts(map.groups.values())
+    able = _zoned_nodes(map, view, load)
     for id, group in sorted(map.groups.items()):
         sharing = roles.sharing_a_zone(group.members, map.nodes)
         if not sharing:
@@ -204,8 +241,11 @@ def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
 
 
 def _keeps_zones(group: Group, source: str, target: str, map: ShardMap) -> bool:
-    """Return whether the group spans at least as many zones after the move."""
-    zones = roles.zones_of(roles.nodes_of(group) - {source}, map.nodes)
+    """Return whether the group spans at least as many zones after the move, and keeps its best one for primaries."""
+    staying = roles.nodes_of(group) - {source}
+    if roles.primary_zones(map) and roles.rank_of(source, map) < roles.best_rank([*staying, target], map):
+        return False
+    zones = roles.zones_of(staying, map.nodes)
     return map.nodes[target].zone not in zones or map.nodes[source].zone in zones
 
 
@@ -220,7 +260,7 @@ def _target(group: Group, leaving: str, map: ShardMap, view: ClusterView, load: 
     taken = used | _unfit(view)
     spare = [node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in taken]
     zones = roles.zones_of(used - {leaving}, map.nodes)
-    return min(spare, key=lambda node: roles.preference(node, zones, load), default=None)
+    return min(spare, key=lambda node: roles.preference(node, zones, load, map), default=None)
 
 
 def is_healthy(map: ShardMap, view: ClusterView) -> bool:

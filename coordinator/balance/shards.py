@@ -14,7 +14,7 @@ from math import ceil, gcd
 from bus_kv.protocol import admin
 from bus_kv.protocol.shard_map import Group, GroupState, NodeState, Shard, ShardMap, ShardState
 from coordinator.balance.nodes import GAIN_MIN, UNEVEN, AwaitSizes, MoveShards, Split, Step, is_uneven
-from coordinator.groups.roles import busy_groups, by_factor, can_take, nodes_of, unused_ids
+from coordinator.groups.roles import beside_primary, busy_groups, by_factor, can_take, nodes_of, unused_ids
 from coordinator.view import ClusterView
 
 CPU_BUSY = 0.8
@@ -202,7 +202,7 @@ def strained_groups(map: ShardMap, view: ClusterView) -> list[str]:
 def busy_primary(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move half of a busy group's load to a group with the same members and an idle primary."""
     for giver in _long_busy(map, view):
-        idle = [m.node for m in giver.members if _is_idle(m.node, map, view)]
+        idle = [m.node for m in beside_primary(giver, map) if _is_idle(m.node, map, view)]
         if not idle or cpu_of(giver.primary, view) < CPU_BUSY:
             continue
         twins = [g.id for g in _idle_groups(giver, map, view) if nodes_of(g) == nodes_of(giver)]

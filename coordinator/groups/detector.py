@@ -32,6 +32,8 @@ PROBE_ROUND_TRIPS = 8
 
 OUTAGES_WINDOW = 60
 """Heartbeat intervals for which an outage counts toward a quarantine."""
+FLAPPING_OUTAGES = 3
+"""A node with this many outages in that window flaps. Primaries do not return to it, as each outage would stop them."""
 QUARANTINE_MAX = 2
 """The longest quarantine, in heartbeat intervals. It is short because an under-replicated group is the greater risk."""
 ANNOUNCE_AT_PROBE = 2
@@ -123,6 +125,10 @@ class Detector:
         """Return the time at which the node was last declared down, or 0."""
         outage = self.outages.get(node)
         return outage.at_ns if outage else 0
+
+    def is_flapping(self, node: str, now_ns: int) -> bool:
+        outages_ns = self._seen[node].outages_ns[-FLAPPING_OUTAGES:] if node in self._seen else []
+        return len(outages_ns) == FLAPPING_OUTAGES and now_ns - outages_ns[0] < OUTAGES_WINDOW * self.interval_ns
 
     def expect(self, node: str, now_ns: int) -> None:
         """Start the heartbeat timeout of a node, unless the node is already known."""
@@ -287,6 +293,7 @@ class Monitor:
         view.quarantined = detector.quarantined
         view.heard_ns, view.down_at_ns = detector.heard_ns, detector.down_at_ns
         view.downtime_ns = lambda node: context.now_ns - detector.down_at_ns(node)
+        view.is_flapping = lambda node: detector.is_flapping(node, context.now_ns)
 
     def send_probes(self) -> None:
         for node in self._detector.take_probes():
@@ -347,7 +354,7 @@ class Monitor:
         if map is not None and is_current and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
             context.drop("heartbeat", MalformedRequest(f"no map can have assigned epoch {promised}"))
             return
-        view.beats[beat.node] = beat
+        view.beats[beat.node], view.reported_ns[beat.node] = beat, context.now_ns
         (view.full.add if beat.trouble else view.full.discard)(beat.node)
         self._detector.on_heartbeat(beat, context.now_ns, asked=not is_periodic)
         view.clocks.on_heartbeat(beat, context.now_ns // MILLISECOND_NS)

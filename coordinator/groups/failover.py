@@ -31,11 +31,13 @@ from coordinator.groups.roles import (
     Members,
     Roles,
     awaits_shards,
+    better_placed,
     drop_surplus_learners,
     during_hand_over,
     fittest,
     grow,
     has_caught_up,
+    lagging,
     log_end,
     member_of,
     move_replica,
@@ -132,7 +134,7 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         present = others  # the replaced primary leaves, unless the floor needs it
     if not _can_be_sealed(group, present, map, view):
         return None
-    candidates = others if group.id in view.attempts.log_gaps else fittest(others, view)
+    candidates = others if group.id in view.attempts.log_gaps else fittest(others, map, view, lagging(group, view))
     if not (view.settings.auto_failover or is_requested):
         candidates = [m for m in present if m.node == group.primary]
     if not candidates:
@@ -462,7 +464,7 @@ def _initial_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | No
     members = tuple(Member(node.id, node.incarnation) for node in up[:count])
     if not members:
         return None
-    ids = [member.node for member in fittest(members, view)]
+    ids = [member.node for member in fittest(members, map, view)]
     return Roles(members, group.primary if group.primary in ids else ids[0])
 
 
@@ -511,7 +513,7 @@ def needs_snapshot(group: Group, member: Member, view: ClusterView) -> bool:
 
 
 def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
-    """Return the nodes whose heartbeat a step waits for: learners, their primaries, and silent nodes."""
+    """Return the nodes whose heartbeat a step waits for: learners, next primaries, their primaries, silent nodes."""
     nodes: set[str] = set()
     unheard = _unheard(map, view)
     if groups_below_floor(map, view):
@@ -525,6 +527,8 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
             nodes |= {m.node for m in past if not (view.is_up(m) or view.is_missing(m))}
             continue
         nodes |= _awaited(group, view)
+        if better := better_placed(group, map, view):
+            nodes |= {group.primary, *(m.node for m in better)}
         if group.move is not None and group.move[1] in map.nodes:
             target = member_of(map, group.move[1])
             nodes |= {target.node} if not view.is_fresh(group.id, target) else set()

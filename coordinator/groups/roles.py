@@ -6,13 +6,13 @@ All functions are pure and break ties by id. `failover.next_roles` decides which
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 
 from msgspec import UNSET
 
-from bus_kv.knobs import SECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages.heartbeat import ReplicaReport
 from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, Shard, ShardMap, majority
@@ -141,7 +141,7 @@ def has_kept_copies(taker: Group, map: ShardMap) -> bool:
 def _around_part_holders(taker: Group, progress: HandOverProgress, map: ShardMap, view: ClusterView) -> Roles | None:
     """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
     if holders := progress.holders(taker):
-        primary = taker.primary if progress.part_for(taker) else fittest(holders, view)[0].node
+        primary = taker.primary if progress.part_for(taker) else fittest(holders, map, view)[0].node
         others = [member for member in taker.members if member not in holders]
         while write_quorum(len(holders) + len(others), taker, map) > len(holders):
             others.pop()
@@ -152,7 +152,7 @@ def _around_part_holders(taker: Group, progress: HandOverProgress, map: ShardMap
     able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
     if not able or any(member in taker.learners for member in able):
         return _promote(taker, view, able) if able else _refill(taker, map, view)
-    return Roles(taker.members, taker.primary, (fittest(able, view)[0],))
+    return Roles(taker.members, taker.primary, (fittest(able, map, view)[0],))
 
 
 def awaits_shards(group: Group, map: ShardMap) -> bool:
@@ -198,7 +198,7 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
             return None
         return Roles(group.members, group.primary, (*group.learners, learner))
     if group.primary == source:
-        able = fittest([m for m in group.members if m.node != source], view)
+        able = fittest([m for m in group.members if m.node != source], map, view, lagging(group, view))
         return Roles(group.members, (new if new in able else able[0]).node, group.learners)
     left = tuple(m for m in group.members if m.node != source)
     learners = tuple(m for m in group.learners if m.node != source)
@@ -252,8 +252,8 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
         spares = [m for m in spares if m in target.members] or spares
     load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
 
-    def rank(member: Member) -> tuple[bool, bool, float, str]:
-        return preference(map.nodes[member.node], zones, load, has_data=member in with_data)
+    def rank(member: Member) -> tuple[bool, int, bool, float, str]:
+        return preference(map.nodes[member.node], zones, load, map, has_data=member in with_data)
 
     best = min(spares, key=rank)
     return Roles(group.members, group.primary, (*group.learners, best))
@@ -296,12 +296,13 @@ def has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
 
 
 def shrink(group: Group, map: ShardMap) -> Roles | None:
-    """Remove a surplus backup. Prefer one that shares its zone, then the one on the fullest node."""
+    """Remove a surplus backup. Prefer one that shares its zone, then one outside the best zone, then the fullest."""
     if len(group.members) <= group.factor:
         return None
     load, sharing = replica_counts(map.groups.values()), sharing_a_zone(group.members, map.nodes)
     backups = [m for m in group.members if m.node != group.primary]
-    leaving = max(backups, key=lambda m: (m.node in sharing, load[m.node], m.node))
+    best = best_rank(nodes_of(group), map)
+    leaving = max(backups, key=lambda m: (m.node in sharing, rank_of(m.node, map) > best, load[m.node], m.node))
     return Roles(tuple(m for m in group.members if m != leaving), group.primary, group.learners)
 
 
@@ -312,17 +313,89 @@ def transfer(group: Group, view: ClusterView) -> Roles | None:
     return Roles(group.members, target, group.learners)
 
 
+# ---- zones for primaries ----
+
+
+def primary_zones(map: ShardMap) -> tuple[str, ...]:
+    return map.settings.primary_zones if map.settings else ()
+
+
+def zone_rank(zone: str | None, map: ShardMap) -> int:
+    """Return a zone's place in `primary_zones`; 0 is the best. All other zones share the place after the last."""
+    zones = primary_zones(map)
+    return zones.index(zone) if zone in zones else len(zones)
+
+
+def rank_of(node: str, map: ShardMap) -> int:
+    return zone_rank(map.nodes[node].zone if node in map.nodes else None, map)
+
+
+def best_rank(nodes: Iterable[str], map: ShardMap) -> int:
+    return min([rank_of(node, map) for node in nodes], default=zone_rank(None, map))
+
+
+def beside_primary(group: Group, map: ShardMap) -> list[Member]:
+    """Return the members whose zone ranks like the primary's: all of them, unless `primary_zones` is set."""
+    return [m for m in group.members if rank_of(m.node, map) == rank_of(group.primary, map)]
+
+
+def better_placed(group: Group, map: ShardMap, view: ClusterView) -> list[Member]:
+    """Return the members in a better zone that may replace the primary as soon as they have caught up."""
+    rank, is_asked = rank_of(group.primary, map), view.requests.rebalance
+    if not rank or not (is_asked or (view.settings.auto_failover and view.work.delays.allows("return", group.id))):
+        return []
+    # Copies and hand-overs come first, because another primary would have to begin them again.
+    is_changing = group.learners or group.move or group.reconcile or group.id in map.moving
+    if is_changing or group.state is not GroupState.ACTIVE:
+        return []
+    writing = [m for m in group.members if m.node not in view.full]
+    if len(writing) < group.quorum or not all(view.is_up(m) for m in group.members):
+        return []  # the new epoch might not open
+    better = [m for m in group.members if rank_of(m.node, map) < rank and m.node not in view.on_probation]
+    return [m for m in better if can_take(m.node, map, view) and (is_asked or not view.is_flapping(m.node))]
+
+
+def keeps_up(group: Group, member: Member, view: ClusterView) -> bool:
+    """Return whether reports of about the same time show that a member is close behind its primary."""
+    apart_ns = abs(view.reported_ns.get(member.node, 0) - view.reported_ns.get(group.primary, 0))
+    return apart_ns <= view.knobs.step_retry_ms * MILLISECOND_NS and has_caught_up(group, member, view)
+
+
+def lagging(group: Group, view: ClusterView) -> set[str]:
+    """Return the members that are known to be far behind. A failover does not wait for fresh reports.
+
+    Only an earlier report proves a lag. Under load, every member seems far behind a later one.
+    """
+    reports = {m.node: report for m in (group.served or group).members if (report := view.report(group.id, m))}
+    at_ns = {node: view.reported_ns.get(node, 0) for node in reports}
+
+    def committed_before(node: str) -> int:
+        return max([report.commit_seq for other, report in reports.items() if at_ns[other] <= at_ns[node]])
+
+    return {
+        node
+        for node, report in reports.items()
+        if report.status == "needs_snapshot" or committed_before(node) - report.last[1] > CAUGHT_UP_OPERATIONS
+    }
+
+
 # ---- placement ----
 
 
-def fittest(members: Sequence[Member], view: ClusterView) -> Sequence[Member]:
-    """Return the best candidates for primary: filter by disk space, then by a correct clock, then by probation.
+def fittest(
+    members: Sequence[Member], map: ShardMap, view: ClusterView, behind: Collection[str] = ()
+) -> Sequence[Member]:
+    """Return the best candidates for primary: filter by disk space, a correct clock, probation, and `primary_zones`.
 
-    A filter that no member passes is skipped.
+    A filter that no member passes is skipped. A good zone does not count for a node that is `behind` or flaps.
     """
     for unfit in (view.full, view.clocks.off, view.on_probation):
         members = [m for m in members if m.node not in unfit] or members
-    return members
+    if not primary_zones(map):
+        return members
+    steady = [m for m in members if m.node not in behind and not view.is_flapping(m.node)]
+    best = best_rank([m.node for m in steady], map)
+    return [m for m in steady if rank_of(m.node, map) == best] or members
 
 
 def filled_up(members: Sequence[Member], wanted: int, map: ShardMap) -> Members:
@@ -333,7 +406,7 @@ def filled_up(members: Sequence[Member], wanted: int, map: ShardMap) -> Members:
         if not spare:
             break
         zones, load = zones_of(chosen, map.nodes), replica_counts(map.groups.values())
-        best = min(spare, key=lambda node: preference(node, zones, load))
+        best = min(spare, key=lambda node: preference(node, zones, load, map))
         chosen[best.id] = Member(best.id, best.incarnation)
     return tuple(chosen.values())
 
@@ -387,7 +460,11 @@ def sharing_a_zone(members: Sequence[Member], nodes: Mapping[str, Node]) -> set[
 
 
 def preference(
-    node: Node, zones: set[str], load: Counter[str], *, has_data: bool = False
-) -> tuple[bool, bool, float, str]:
-    """Return a sort key for placing a replica: an unused zone, then existing data, then the fewest replicas."""
-    return node.zone in zones, not has_data, load[node.id] / node.weight, node.id
+    node: Node, zones: set[str], load: Counter[str], map: ShardMap, *, has_data: bool = False
+) -> tuple[bool, int, bool, float, str]:
+    """Return a sort key for placing a replica beside others in `zones`.
+
+    Prefer an unused zone, then a better zone for the primary than those, then existing data, then the fewest replicas.
+    """
+    best = min([zone_rank(zone, map) for zone in (node.zone, *zones)])
+    return node.zone in zones, best, not has_data, load[node.id] / node.weight, node.id

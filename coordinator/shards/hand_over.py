@@ -54,7 +54,7 @@ def with_target(id: str, target: str, map: ShardMap, view: ClusterView, nonce: C
 def _roles_beside(shard: Shard, id: str, map: ShardMap, view: ClusterView) -> Roles:
     """Return the roles of a new group on the shard's nodes. The node that leads the fewest groups is primary."""
     members, led = map.groups[shard.group].members, [g.primary for g in map.groups.values()]
-    primary = min([member.node for member in roles.fittest(members, view)], key=led.count)
+    primary = min([member.node for member in roles.fittest(members, map, view)], key=led.count)
     if id in map.shards or led.count(primary) >= GROUPS_MAX:
         why = f"{id} is a shard" if id in map.shards else "the nodes have too many groups"
         raise PreconditionFailed(f"{why}: name one of `bus-kv groups list`")
@@ -190,7 +190,7 @@ def _advance_route(
     ids = (f"t{number}" for number in count(roles.next_epoch(map, view)))
     id = next(id for id in ids if id not in map.groups and id not in map.shards)
     # Prefer a primary that is also in the target, to save a change of primary.
-    leaders = [m.node for m in giver.members if m in taker.members] or [giver.primary]
+    leaders = [m.node for m in roles.beside_primary(giver, map) if m in taker.members] or [giver.primary]
     map = with_group(id, Roles(giver.members, leaders[0]), giver.factor, map, view, nonce)
     return with_record(replace(map.groups[id], carries=(giver.id, target)), map)
 

@@ -203,7 +203,7 @@ def _added(
         if not members:
             raise ShardUnavailable("no node is up that could take the shard: start one, then retry")
         led = Counter(group.primary for group in map.groups.values())
-        primary = min(fittest(members, view), key=lambda m: (led[m.node], m.node))
+        primary = min(fittest(members, map, view), key=lambda m: (led[m.node], m.node))
         if led[primary.node] >= GROUPS_MAX:
             raise PreconditionFailed("the nodes have too many groups: name one of `bus-kv groups list`")
         roles = Roles(members, primary.node)
