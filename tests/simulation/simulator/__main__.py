@@ -34,9 +34,10 @@ def main() -> int:
     parser.add_argument("--cuts", action="store_true", help="take the cuts of backups")
     parser.add_argument("--locks", action="store_true", help="add clients that use locks and sessions")
     parser.add_argument("--refresh", action="store_true", help="add a client that refreshes TTLs")
+    parser.add_argument("--regions", action="store_true", help="spread the cluster over three distant regions")
     arguments = parser.parse_args()
     modes = {"has_disaster": arguments.disaster, "has_watchers": arguments.watch, "has_cuts": arguments.cuts}
-    modes |= {"has_locks": arguments.locks, "has_refreshes": arguments.refresh}
+    modes |= {"has_locks": arguments.locks, "has_refreshes": arguments.refresh, "has_regions": arguments.regions}
     if arguments.seed is not None:
         print(run(arguments.seed, True, **modes))
         return 0

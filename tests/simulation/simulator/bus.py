@@ -49,6 +49,10 @@ class Bus:
         """Chance that a delivery takes far longer than usual."""
         self.extra_delay_ns: Callable[[bytes], int] = lambda _body: 0
         """Delays chosen messages."""
+        self.distance_ns: Callable[[str, str], int | None] = lambda _sender, _receiver: 0
+        """The delay between the regions of two processes, or None while they are cut off from each other."""
+        self.notices_cuts = False
+        """Whether the servers have dropped the subscriptions beyond a cut between regions."""
 
     def subscribe(self, process: Process, channel: str, pattern: str, queue: str = "", copies: int = 1) -> None:
         """Set the number of the channel's subscriptions to a pattern."""
@@ -76,7 +80,7 @@ class Bus:
             return
         if subject.startswith("_INBOX."):
             return self._answer(sender, subject, body)
-        chosen = self._choose(subject)
+        chosen = self._choose(sender, subject)
         if not chosen and reply and reports_no_responders:
             self._answer(sender, reply, None)
         for subscription in chosen:
@@ -89,11 +93,13 @@ class Bus:
             self._deliver(sender.name, subscription.process, subscription.life, message)
         return None
 
-    def _choose(self, subject: str) -> list[Subscription]:
+    def _choose(self, sender: Process, subject: str) -> list[Subscription]:
         exact = self._subscriptions.get(subject, [])
         by_stem = self._subscriptions.get(f"{subject.rpartition('.')[0]}.*", [])
         groups: dict[str, list[Subscription]] = {}
         for subscription in exact + by_stem:
+            if self.notices_cuts and self.distance_ns(sender.name, subscription.process.name) is None:
+                continue
             groups.setdefault(subscription.queue, []).extend([subscription] * subscription.copies)
         chosen = groups.pop("", [])
         return chosen + [self._random.choice(members) for members in groups.values()]
@@ -105,9 +111,10 @@ class Bus:
         self._deliver("server" if body is None else sender.name, process, int(life), responded)
 
     def _deliver(self, sender: str, process: Process, life: int, event: Received | Responded) -> None:
-        if self._random.random() < self.loss:
+        distance_ns = self.distance_ns(sender, process.name)
+        if distance_ns is None or self._random.random() < self.loss:
             return
-        delay_ns = self._random.randint(*DELAY_NS) + self.extra_delay_ns(event.body or b"")
+        delay_ns = distance_ns + self._random.randint(*DELAY_NS) + self.extra_delay_ns(event.body or b"")
         if self._random.random() < self.slowness:
             delay_ns += self._random.randint(0, self._slow_delay_ns)
         pair = (sender, process.name)

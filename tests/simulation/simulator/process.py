@@ -257,10 +257,10 @@ class Process:
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)
             case StoreGet() | StoreCas():
-                life = self.life
-                if self.cut_out:
+                life, distance_ns = self.life, self.bus.distance_ns(self.name, "store")
+                if self.cut_out or distance_ns is None:
                     return
-                self.store.submit(effect, lambda stored: self.receive(life, stored))
+                self.store.submit(effect, lambda stored: self.receive(life, stored), distance_ns)
             case Subscribe(channel, name, active, copies):
                 subject, queue = self.subjects[channel]
                 self.bus.subscribe(self, channel, subject(name), queue, copies if active else 0)

@@ -26,6 +26,7 @@ from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.locks import LockUsers, for_locks
 from tests.simulation.simulator.logs import Logs
 from tests.simulation.simulator.refreshes import Refreshes
+from tests.simulation.simulator.regions import Regions, draw_regions
 from tests.simulation.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulation.simulator.spare import Spare
 from tests.simulation.simulator.transactions import Transactions
@@ -87,23 +88,25 @@ def run(
     has_cuts: bool = False,
     has_locks: bool = False,
     has_refreshes: bool = False,
+    has_regions: bool = False,
 ) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
-    shape = for_disaster(draw_shape(world), world) if has_disaster else draw_shape(world)
+    shape = draw_regions(world) if has_regions else draw_shape(world)
+    shape = for_disaster(shape, world) if has_disaster else shape
     shape = for_watchers(shape, world) if has_watchers else shape
     shape = for_locks(shape, world) if has_locks else shape
     try:
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(patch.object(module, name, getattr(module, name) // shape.haste))
-            # A wait for longer grants than anybody makes would hide faults of the lease.
-            hasty.enter_context(patch.object(lease, "READ_LEASE_MS_MAX", 100))
-            return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks, has_refreshes)
+            if not has_regions:  # a wait for longer grants than anybody makes would hide faults of the lease
+                hasty.enter_context(patch.object(lease, "READ_LEASE_MS_MAX", 100))
+            return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks, has_refreshes, has_regions)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
         modes = {"--disaster": has_disaster, "--watch": has_watchers, "--cuts": has_cuts, "--locks": has_locks}
-        modes["--refresh"] = has_refreshes
+        modes |= {"--refresh": has_refreshes, "--regions": has_regions}
         flags = " ".join(flag for flag, is_set in modes.items() if is_set)
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
@@ -117,9 +120,10 @@ def _run(
     has_cuts: bool,
     has_locks: bool,
     has_refreshes: bool,
+    has_regions: bool,
 ) -> Result:
     cluster = Cluster(world, shape)
-    faults = Faults(cluster)
+    faults, regions = Faults(cluster), Regions(cluster) if has_regions else None
     history: list[Call] = []
     cluster.start()
     workloads = [Workload(world, cluster, f"w{i}", 5, history) for i in range(shape.clients)]
@@ -134,12 +138,16 @@ def _run(
     spare.begin()
     deletions.begin()
     faults.begin()
+    if regions:
+        regions.begin()
     upgrading = Upgrade(cluster)
     watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
     refreshes = Refreshes(cluster, history, has_refreshes)
     cuts = Cuts(cluster, has_cuts, refreshes)
     lock_users = LockUsers(cluster, has_locks)
     world.run_until(world.now_ns + shape.safety_ns)
+    if regions:
+        regions.heal()
     disaster = Disaster(cluster, faults)
     if has_disaster:
         disaster.strike(clients, history, deletions)
@@ -156,7 +164,13 @@ def _run(
         client.stopped = True
     upgrading.complete(world.now_ns + LIVENESS_NS)
     lock_users.drain(world.now_ns + LIVENESS_NS)
+    if regions:
+        regions.settle()
+        _rest(cluster, clients)
+        regions.lose_best_zone()
     _rest(cluster, clients)
+    if regions:
+        regions.check()
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")
     final_ns = world.now_ns

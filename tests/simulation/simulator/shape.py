@@ -130,10 +130,10 @@ class Shape:
         return [layout.keyspace for layout in self.layouts] or ["default"]
 
 
-def draw_shape(world: World) -> Shape:
+def draw_shape(world: World, haste: int = 0) -> Shape:
     random = world.random("shape")
     is_long = random.random() < LONG_RUNS
-    haste = random.choice([1, 3, 10] if is_long else [3, 10])
+    haste = haste or random.choice([1, 3, 10] if is_long else [3, 10])
     nodes = random.choice([1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 7])
     off = f"n{world.random('off').randint(1, 4 * nodes)}"
     moves = world.random("moves")

@@ -50,11 +50,11 @@ class Store:
         self.active: set[tuple[str, int, str]] = set()
         """Every (group, epoch, nonce) that the map ever held as ACTIVE."""
 
-    def submit(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None]) -> None:
-        arrive_ns = self._random.randint(*DELAY_NS)
-        self._world.after(arrive_ns, lambda: self._serve(effect, on_reply))
+    def submit(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None], distance_ns: int = 0) -> None:
+        arrive_ns = distance_ns + self._random.randint(*DELAY_NS)
+        self._world.after(arrive_ns, lambda: self._serve(effect, on_reply, distance_ns))
 
-    def _serve(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None]) -> None:
+    def _serve(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None], distance_ns: int) -> None:
         if self._world.now_ns < self.down_until_ns:
             if self._random.random() < self.lost_replies:
                 self.late += 1
@@ -67,7 +67,7 @@ class Store:
         if self._random.random() < self.lost_replies:
             stored = Stored(effect.correlation, failure="no answer")
             return self._world.after(self._timeout_ns, lambda: on_reply(stored))
-        return self._world.after(self._random.randint(*DELAY_NS), lambda: on_reply(stored))
+        return self._world.after(distance_ns + self._random.randint(*DELAY_NS), lambda: on_reply(stored))
 
     def _apply_late(self, effect: StoreGet | StoreCas) -> None:
         self.late -= 1
