@@ -73,6 +73,7 @@ class _Regions:
                             *[db.put("key", "value", consistency="all") for db in self.clients.values()]
                         )
                         return
+                    await db.admin("rebalance", {})  # otherwise a region that has failed often waits five minutes
                 await asyncio.sleep(0.2)
 
     async def gather_roles(self) -> str:

@@ -136,7 +136,7 @@ def test_the_wheel_has_every_file_under_one_name_and_the_sdist_is_the_commit(rel
     with zipfile.ZipFile(released / WHEEL) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == {
             *(name for name in tracked if name.startswith("bus_kv/")),
-            *(f"bus_kv/{name}" for name in tracked if name.startswith("deploy/systemd/")),
+            *(f"bus_kv/{name}" for name in tracked if name.startswith(("deploy/systemd/", "deploy/regions/"))),
             *(f"bus_kv/_servers/{name}" for name in servers),
         }
     with tarfile.open(released / SDIST) as sdist:
