@@ -4,6 +4,7 @@ import gc
 import os
 import re
 import secrets
+import shutil
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Generator
@@ -92,6 +93,16 @@ def nats_binary() -> Path:
     if binary is None:
         pytest.skip("needs a nats-server program of its own")
     return binary
+
+
+@pytest.fixture(params=["current", pytest.param("2.10", marks=pytest.mark.slow)])
+def each_nats_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also run with the oldest release that bus_kv supports. It matches wildcards in permissions differently."""
+    if request.param != "current":
+        name = f"nats-server-{request.param}"
+        monkeypatch.setenv(
+            "NATS_SERVER", shutil.which(name) or pytest.skip(f"{name} is not on PATH: see .ci/with-tools")
+        )
 
 
 @pytest.fixture

@@ -41,6 +41,8 @@ class PendingCall(Retried):
     collector: Collector | None = None
     """Set if the call is atomic and went directly to its group."""
     is_cancelled: bool = False
+    unavailable: ShardUnavailable | None = None
+    """The latest reply of this kind."""
 
     # Set by `prepare`:
     deadline_ns: int = 0

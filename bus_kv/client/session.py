@@ -478,8 +478,10 @@ class Session(Router):
             reason = "no coordinator answers: start one (bus-kv serve coordinator)"
             self._finish_call(call, NoCoordinator(reason))
         else:
+            # If one node is gone, what another one has said is still the better reason.
+            call.unavailable = reply if isinstance(reply, ShardUnavailable) else call.unavailable if call.node else None
             reason = "no node of the cluster answers: check that the nodes are running"
-            self._retry_call(call, reply or ShardUnavailable(reason), now_ns)
+            self._retry_call(call, reply or call.unavailable or ShardUnavailable(reason), now_ns)
 
     def _on_call_timeout(self, correlation: int, now_ns: int) -> None:
         call = self._end_call_attempt(correlation, now_ns, has_reply=False)

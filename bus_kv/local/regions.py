@@ -37,6 +37,7 @@ DOMAIN = "hub"
 UNREACHABLE_ROUTE = "127.0.0.1:1"
 """The address that a hub tells the others. With its true one, they would bypass the links."""
 
+# These omit `sync_interval` and `compression`, so that nats-server 2.9 of Debian 12 accepts them.
 _LIMITS = """\
 max_payload: 1MB
 max_pending: 64MB
@@ -46,15 +47,14 @@ ping_max: 2
 """
 _HUB = f"""\
 server_name: "hub-$region"
-jetstream {{ store_dir: ".", domain: {DOMAIN}, sync_interval: always }}
+jetstream {{ store_dir: ".", domain: {DOMAIN} }}
 cluster {{
   name: bus_kv
   listen: "127.0.0.1:$route_port"
   routes: $routes
-  compression: s2_fast
   advertise: "{UNREACHABLE_ROUTE}"
 }}
-leafnodes {{ listen: "127.0.0.1:$leaf_port", no_advertise: true, compression: off }}
+leafnodes {{ listen: "127.0.0.1:$leaf_port", no_advertise: true }}
 """
 _LEAF = """\
 server_name: "leaf-$region"

@@ -42,7 +42,6 @@ class _Writes:
 
     acknowledged: dict[str, list[float]] = field(default_factory=lambda: {region: [] for region in REGIONS})
     """Region -> the start, the times of its acknowledgements, and the end."""
-    new_primaries: int = 0
 
     def pause_s(self, *regions: str) -> float:
         """Return the longest time without an acknowledgement in one of these regions."""
@@ -109,7 +108,6 @@ class _Regions:
             for times in writes.acknowledged.values():
                 times.append(time.monotonic())
 
-        (before,) = (await self.clients["eu"].map()).groups
         mark()
         writer = asyncio.create_task(write())
         try:
@@ -119,8 +117,9 @@ class _Regions:
             mark()
             for task in (writer, *puts):
                 task.cancel()
-        epochs = [(await db.map()).groups[0].epoch for db in self.clients.values()]
-        writes.new_primaries = int(max(epochs) > before.epoch)
+
+    async def epoch(self) -> int:
+        return (await self.clients["eu"].map()).groups[0].epoch
 
     async def lost(self) -> int:
         return sum(not entry.found for entry in await self.clients["eu"].get_many(self.keys))
@@ -182,17 +181,19 @@ async def _stalls(regions: _Regions, note: Callable[[str, str, float], None]) ->
     cluster = regions.cluster
     for stall_s in STALLS_S:
         await regions.settle("eu")
-        async with regions.writing() as writes:
+        epoch = await regions.epoch()
+        async with regions.writing():
             cluster.cut("eu")
             await asyncio.sleep(stall_s)
             cluster.mend()
             await asyncio.sleep(2)
-        note(f"the primary's links stall for {stall_s} s", "failovers", writes.new_primaries)
+        note(f"the primary's links stall for {stall_s} s", "new epochs", await regions.epoch() - epoch)
     await regions.settle("eu")
     trial, values = (
         "put_many of 30 MB on links of 50 Mbit/s",
         {f"bulk-{i}": random.randbytes(10_000) for i in range(3000)},
     )
+    epoch = await regions.epoch()
     for link in cluster.links.values():
         link.bytes_per_s = SLOW_BYTES_PER_S
     async with regions.writing() as writes:
@@ -200,7 +201,7 @@ async def _stalls(regions: _Regions, note: Callable[[str, str, float], None]) ->
     for link in cluster.links.values():
         link.bytes_per_s = math.inf
     note(trial, "longest pause of other puts, s", writes.pause_s(*REGIONS))
-    note(trial, "failovers", writes.new_primaries)
+    note(trial, "new epochs", await regions.epoch() - epoch)
 
 
 async def _cuts(regions: _Regions, note: Callable[[str, str, float], None]) -> None:

@@ -287,6 +287,8 @@ WRONG = [
     ("get", "a", "--user", "me"),
     ("serve", "node", "--id"),
     ("up", "--nodes", "0"),
+    ("up", "--regions", "eu,us,ap", "--nats", "nats://127.0.0.1:1"),
+    ("links", "cut"),
 ]
 
 
@@ -351,6 +353,28 @@ async def ended(process: asyncio.subprocess.Process) -> tuple[int, str]:
         _, err = await process.communicate()
     assert process.returncode is not None
     return process.returncode, err.decode()
+
+
+@pytest.mark.usefixtures("nats_binary")
+@pytest.mark.slow
+async def test_up_with_regions_lets_anyone_cut_one_off(start_up, tmp_path: Path):
+    process, about = await start_up(tmp_path, "--regions", "eu,us,ap", "--no-console")
+
+    async def run_in(region: str, *words: str) -> Any:
+        return (await run_module("bus_kv", *words, "--json", "--nats", about["regions"][region])).document()
+
+    settings, nodes = await asyncio.gather(run_in("us", "config", "get"), run_in("ap", "nodes", "list"))
+    assert (settings["round_trip_ms"], settings["primary_zones"]) == (80, ["eu", "us", "ap"])
+    assert [node["zone"] for node in nodes["nodes"]] == ["eu", "us", "ap"]
+    assert [link["is_cut"] for link in (await run_in("us", "links", "cut", "eu"))["links"]] == [True, True, False]
+    assert "eu, us, ap" in (await run_in("eu", "links", "cut", "mars"))["message"]
+    assert not any(link["is_cut"] for link in (await run_in("eu", "links", "mend"))["links"])
+    process.send_signal(signal.SIGINT)
+    assert await ended(process) == (0, "")
+    for pid in about["processes"].values():
+        await until_gone(pid)
+    without = await run_module("bus_kv", "up", "--data", str(tmp_path))
+    assert (without.code, "start it with the same regions" in without.err) == (1, True)
 
 
 @pytest.mark.usefixtures("nats_binary")

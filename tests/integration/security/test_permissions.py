@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 from typing import TYPE_CHECKING, Any
 
 import cbor2
@@ -49,16 +48,6 @@ async def cluster(request: pytest.FixtureRequest, url: str, tmp_path: Path) -> A
 
 def connected(cluster: Cluster, role: str) -> AbstractAsyncContextManager[Client]:
     return bus_kv.connect(cluster.url, root=ROOT, **user(role))
-
-
-@pytest.fixture(params=["current", pytest.param("2.10", marks=pytest.mark.slow)])
-def each_nats_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The oldest release that bus_kv supports matches wildcards in permissions differently."""
-    if request.param != "current":
-        name = f"nats-server-{request.param}"
-        monkeypatch.setenv(
-            "NATS_SERVER", shutil.which(name) or pytest.skip(f"{name} is not on PATH: see .ci/with-tools")
-        )
 
 
 @pytest.mark.usefixtures("each_nats_release")
