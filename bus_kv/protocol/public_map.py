@@ -113,7 +113,7 @@ class PublicMap(Struct, omit_defaults=True):
     groups: list[PublicGroup]
     shards: list[PublicShard]
     nodes: list[PublicNode]
-    settings: dict[str, bool | int | float] = {}
+    settings: dict[str, bool | int | float | list[str]] = {}
     """The cluster's settings, by their names in `bus-kv config`. Empty before the first layout."""
     staged: dict[str, PublicStaging] = {}
 

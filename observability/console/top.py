@@ -72,11 +72,13 @@ def _screen(monitor: ClusterMonitor, height: int, width: int) -> Iterator[Render
 
     nodes = sorted(cluster["nodes"], key=lambda node: node["state"] == "up" and not node["trouble"])
     shown = max(height // 5, 3)
+    has_zones = any(node["zone"] for node in nodes)
     yield _table(
-        "node state >cpu >memory >disk_free >lag primary_of trouble",
+        f"node {'zone' if has_zones else ''} state >cpu >memory >disk_free >lag primary_of trouble",
         [
             [
                 n["id"],
+                *([n["zone"]] if has_zones else []),
                 Text(n["state"], STYLES.get(n["state"], "bold red")),
                 _percent(n["cpu"]),
                 _bytes(n["memory_bytes"]),

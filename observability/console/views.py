@@ -9,7 +9,7 @@ from typing import Literal, TypedDict
 
 from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.core.samples import NatsPeer
-from bus_kv.protocol.codec import unshaped
+from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.messages.events import ClusterOperation
 from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode, limits_of
 from bus_kv.protocol.ranges import HASH_BYTES
@@ -60,6 +60,7 @@ class ClusterShown(TypedDict):
     status: str
     reasons: list[str]
     nodes: list[NodeShown]
+    primary_zones: list[str]
     coordinators: list[CoordinatorShown] | None
     """None if the console's user may not see them."""
     nats: list[NatsShown]
@@ -117,6 +118,7 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
         "status": status,
         "reasons": reasons,
         "nodes": [*nodes.values()],
+        "primary_zones": shaped(map.settings.get("primary_zones", []), list[str]),
         "coordinators": None if monitor.coordinator_due_s == math.inf else _coordinators(monitor),
         "nats": _nats_servers(monitor),
         "backups": monitor.backups.keyspaces if monitor.backups else None,

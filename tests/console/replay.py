@@ -55,6 +55,10 @@ class Replay:
                 starts = range(end_s - 60 * minutes, end_s, SAMPLE_S)
                 self.rings[id] = [(s, samples[i % len(samples)]) for i, s in enumerate(starts)]
 
+    def change_map(self, **fields: object) -> None:
+        """Call it before the console starts, because the map keeps its version."""
+        self._replies["map"] = cbor2.dumps(self.recorded["map"] | fields)
+
     async def answer(self, node: str, message: Msg) -> None:
         verb = message.subject.rpartition(".")[2]
         if node in self.hung:

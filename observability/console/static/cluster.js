@@ -11,9 +11,12 @@ const OLDER_SHOWN = 3;
 const AGE_UNITS = [[86400, "days"], [3600, "h"], [60, "min"]]; // prettier-ignore
 const TONES = { up: "good", draining: "warn", drained: "idle", unknown: "idle" };
 
+const isRunning = (node) => ["up", "draining", "drained"].includes(node.state);
+const isFine = (node) => node.state === "up" && !node.trouble;
+
 export function render({ cluster, shards = [] }, parameters) {
   const { nodes, groups } = cluster;
-  const running = nodes.filter((node) => ["up", "draining", "drained"].includes(node.state));
+  const running = nodes.filter(isRunning);
   // The map and the statistics still describe a dead primary until it is replaced.
   const serving = new Set(running.map((node) => node.id));
   const current = (r) => (serving.has(r.primary) ? r : { ...r, state: "no answer", load: null });
@@ -28,15 +31,16 @@ export function render({ cluster, shards = [] }, parameters) {
   const held = new Map(groups.map((group) => [group.id, { ...group, held: [] }]));
   for (const shard of shards) held.get(shard.group)?.held.push(shard);
   const isMany = nodes.length > 12;
-  const isFine = (node) => node.state === "up" && !node.trouble;
   if (isMany) nodes.sort((a, b) => isFine(a) - isFine(b)); // only the first rows are in view
+  const columns = (some) => some.map((node) => nodeColumn(node, held, isMany));
+  const hasZones = nodes.some((node) => node.zone);
   const backup = cluster.backup?.state !== "done" && cluster.backup;
   const problems = cluster.reasons.map((reason) => html`<li>${badge("bad", reason)}</li>`);
   return html`
     <dl class="totals">${Object.entries(totals).map(([name, n]) => html`<div><dt>${name}</dt><dd>${n ?? "–"}</dd></div>`)}</dl>
     <div class="split">
       <div class="stack">
-        <section class="nodes ${isMany && "many"}" aria-label="Nodes" tabindex="0">${nodes.map((n) => nodeColumn(n, held, isMany))}</section>
+        <section class="nodes ${isMany && "many"}" aria-label="Nodes" tabindex="0">${hasZones ? zoneSections(cluster, columns, isMany) : columns(nodes)}</section>
         <div class="tiles">${coordinators(cluster)}${natsServers(cluster)}${lastBackup(cluster)}</div>
         ${shardTable(shards.map(current), parameters)}
         ${keyspaceTable(cluster.limits)}
@@ -46,6 +50,29 @@ export function render({ cluster, shards = [] }, parameters) {
         ${panel("Takeovers", html`<div class="tall scroll" tabindex="0" role="log" aria-label="Takeovers">${takeovers(cluster)}</div>`)}
       </div>
     </div>`;
+}
+
+/** The zones for primaries come first, best first, and the nodes without a zone last. */
+function zoneSections({ nodes, primary_zones }, columns, isMany) {
+  const names = nodes.map((node) => node.zone).filter(Boolean);
+  const zones = [...new Set([...primary_zones, ...names.sort(), null])]
+    .map((name) => ({ name, own: nodes.filter((node) => (node.zone || null) === name) }))
+    .filter(({ own }) => own.length);
+  if (isMany) zones.sort((a, b) => a.own.every(isFine) - b.own.every(isFine));
+  const isRow = !isMany && zones.length < nodes.length;
+  return zones.map(({ name, own }) => {
+    const title = name ? `Zone ${name}` : "No zone";
+    const up = own.filter(isRunning).length;
+    const isUnknown = own.some((node) => node.state === "unknown");
+    const tone = up === own.length ? "good" : up ? "warn" : "bad";
+    const rank = primary_zones.indexOf(name) + 1;
+    const mark = primary_zones.length > 1 ? `primaries #${rank}` : "primaries";
+    return html`<section class="zone ${isRow && "row"}" data-key="${title}" aria-label="${title}">
+      <div class="bar"><h2>${title}</h2>
+        ${isUnknown ? badge("idle", "unknown") : badge(tone, `${up} of ${own.length} up`)}
+        ${rank > 0 && html`<span class="mark" title="Choice ${rank} of the setting primary_zones">${mark}</span>`}</div>
+      <div class="nodes">${columns(own)}</div></section>`;
+  });
 }
 
 function nodeColumn(node, groups, isMany) {
@@ -76,7 +103,7 @@ function nodeColumn(node, groups, isMany) {
   });
   return html`<article class="node ${tone}" data-key="${node.id}" aria-label="Node ${node.id}">
     <div class="title"><h2>${node.id}</h2>${badge(node.trouble ? "warn" : tone, node.state === "silent" ? "no answer" : node.state)}</div>
-    <p class="line dim" title="${node.trouble}">${node.trouble || [node.zone, node.release].filter(Boolean).join(" · ")}</p>
+    <p class="line dim" title="${node.trouble}">${node.trouble || node.release}</p>
     <dl>
       ${figure("CPU", percent(node.cpu), html`<meter aria-hidden="true" value="${node.cpu ?? 0}"></meter>`)}
       ${figure("Disk", node.disk_free_bytes == null ? null : `${bytes(node.disk_free_bytes)} free`, html`<meter aria-label="Disk used" value="${disk}" high="0.9" optimum="0"></meter>`)}
