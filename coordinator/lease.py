@@ -45,6 +45,7 @@ class Lease:
         if self._last.document != stored.document:
             self._changed_ns = now_ns
         self._last, self._answered_ns = stored, now_ns
+        self._context.view.store_servers = stored.servers or self._context.view.store_servers
         record = stored.document or {}  # any client may have written it
         holder = str(record.get("holder") or "")
         self.active = record.get("nonce") == self._nonce

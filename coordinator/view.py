@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
 from bus_kv.protocol.ranges import HandOver, Ranges
 from bus_kv.protocol.settings import Settings
@@ -193,6 +194,7 @@ class Observations:
     """Whether this coordinator has listened long enough to know all others."""
     store_failures: dict[str, str] = field(default_factory=dict)
     """Key in the store -> why its last use has failed."""
+    store_servers: StoreServers | None = None
     down: set[str] = field(default_factory=set)
     """Nodes that the detector has declared down."""
     on_probation: set[str] = field(default_factory=set)

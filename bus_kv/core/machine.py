@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from bus_kv.core.disk import Answered, Append, DiskQuery, Feed, Trim
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.codec import Count, Text, TraceContext
 from bus_kv.protocol.sql import Condition
 from bus_kv.protocol.verbs import OPERATIONS
@@ -96,6 +97,8 @@ class Stored(Struct):
     document: dict[str, Any] | None = None
     failure: str | None = None
     conflict: bool = False
+    servers: StoreServers | None = None
+    """Only a successful `StoreCas` has them."""
 
 
 class FlushStalled(Struct):

@@ -7,6 +7,8 @@ from msgspec import Meta
 from bus_kv.core.counters import BOUNDS_S
 from bus_kv.protocol.codec import Count
 
+NEVER_S = 1 << 40
+"""The `since_s` that asks for no samples."""
 _BUCKETS = len(BOUNDS_S) + 1
 _Operations = Annotated[int, Meta(ge=1)]
 

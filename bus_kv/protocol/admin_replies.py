@@ -40,6 +40,14 @@ class RebalancePlan(Struct, omit_defaults=True):
     more: bool = False
 
 
+class StoreServers(Struct):
+    """The NATS servers that have the map's bucket, and their NATS cluster. `names` may lack some of the `replicas`."""
+
+    replicas: int
+    names: list[str]
+    cluster: str
+
+
 class StoreCheck(Struct):
     """The reply to `check`. The store `is_behind` if nodes remember a newer map."""
 
@@ -48,6 +56,8 @@ class StoreCheck(Struct):
     recovered: dict[str, int]
     """Group -> the epoch of its last forced recovery."""
     store_failure: str | None = None
+    servers: StoreServers | None = None
+    """As of the last renewal of the lease. Release 0.2.0 does not send it."""
 
 
 class ProcessRelease(Struct):

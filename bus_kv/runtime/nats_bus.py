@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from nats.errors import Error as NatsError
 from nats.errors import SecureConnWantedError
 from nats.js import JetStreamContext
-from nats.js.api import DiscardPolicy, Header, StorageType, StreamConfig
+from nats.js.api import ClusterInfo, DiscardPolicy, Header, StorageType, StreamConfig, StreamInfo
 from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 
 from bus_kv.core.counters import Dropped
@@ -32,6 +32,7 @@ from bus_kv.core.machine import Responded, Stored
 from bus_kv.core.samples import NatsPeer
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.connection import ConnectOptions
@@ -731,7 +732,7 @@ class MapStore:
         body = json.dumps(document, separators=(",", ":")).encode()
         headers = {Header.EXPECTED_LAST_SUBJECT_SEQUENCE.value: str(revision)}
         try:
-            await jetstream.stream_info(self._stream)
+            info = await jetstream.stream_info(self._stream)
             written = await jetstream.publish(subject, body, headers=headers)
         except NotFoundError:
             # The bucket was deleted. The machines restore its contents.
@@ -742,7 +743,13 @@ class MapStore:
             return Stored(correlation, failure=reason_of(error), conflict=conflict)
         except (NatsError, TimeoutError, OSError) as error:
             return Stored(correlation, failure=reason_of(error))
-        return Stored(correlation, written.seq, document)
+        return Stored(correlation, written.seq, document, servers=_servers_of(info))
+
+
+def _servers_of(info: StreamInfo) -> StoreServers:
+    cluster = info.cluster or ClusterInfo()
+    names = [cluster.leader, *[peer.name for peer in cluster.replicas or ()]]
+    return StoreServers(info.config.num_replicas or 1, sorted({*filter(None, names)}), cluster.name or "")
 
 
 def reason_of(error: Exception) -> str:

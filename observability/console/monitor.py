@@ -16,7 +16,7 @@ import msgspec
 from bus_kv.client.client import Client
 from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
-from bus_kv.core.samples import SamplesReply
+from bus_kv.core.samples import NEVER_S, SamplesReply
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable, UnknownVerb
 from bus_kv.protocol.admin_replies import LastBackups
 from bus_kv.protocol.codec import decode_body, shaped
@@ -41,7 +41,6 @@ LINGER_S = 5.0
 COORDINATOR_S = 4.0
 """Each coordinator sends a heartbeat at least once a second."""
 COORDINATORS_MAX, TAKEOVERS_MAX = 16, 50
-NEVER_S = 1 << 40
 
 
 @dataclass(slots=True)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
@@ -16,12 +17,15 @@ _HOST = "127.0.0.1"
 class NatsCluster:
     """Local NATS servers that form a JetStream cluster. `compression` of the routes needs nats-server 2.10."""
 
-    def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True, compression: str = "") -> None:
-        self.route_ports = free_ports(size)
+    def __init__(
+        self, folder: Path, *, size: int = 3, sync_always: bool = True, compression: str = "", names: Sequence[str] = ()
+    ) -> None:
+        names = names or [f"nats-{i + 1}" for i in range(size)]
+        self.route_ports = free_ports(len(names))
         routes = [f"nats://{_HOST}:{port}" for port in self.route_ports]
         configs = {
-            f"nats-{i}": _route_config(f"nats-{i}", port, routes, compression)
-            for i, port in enumerate(self.route_ports, 1)
+            name: _route_config(name, port, routes, compression)
+            for name, port in zip(names, self.route_ports, strict=True)
         }
         self.servers = [
             NatsServer(folder / name, extra=config, sync_always=sync_always) for name, config in configs.items()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Annotated
 
+import msgspec
 import typer
 
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.client.client import Client
+from bus_kv.core.samples import NEVER_S, SamplesReply
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.protocol.admin_replies import (
     LogEnd,
@@ -25,12 +26,17 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
 from bus_kv.protocol.status import FORBIDDEN_TROUBLE, PAYLOAD_REASON, SUBSCRIPTIONS_WARNING, ClusterStats, Health
 from bus_kv.runtime.process import FAILED, OK
+from bus_kv.tools.cli import zone_checks
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
+from bus_kv.tools.cli.finding import Finding
 from bus_kv.tools.cli.output import ids_text, time_text
 from bus_kv.tools.cli.upgrade import summary_of
+from bus_kv.tools.cli.zone_checks import NodeContact
 
 COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""
+CONTACT_WAIT_S = 0.5
+"""Timeout for one round trip to a node, which may be cut off although the map does not say so yet."""
 QUOTA_NOTED_SHARE = 0.9
 _RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
 _REACH_FLOOR = (
@@ -42,20 +48,12 @@ _QUESTION = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    check: str
-    ok: bool
-    found: str
-    advice: str | None = None
-
-
 async def doctor(
     call: Call,
     restore_map: Annotated[bool, typer.Option("--restore-map", help="restore the shard map from the nodes")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="skip the confirmation prompt")] = False,
 ) -> int:
-    """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem.
+    """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem, not for a warning.
 
     If JetStream has lost the shard map or holds an outdated one, the nodes keep serving, but the map cannot be
     changed. --restore-map restores the newest map stored on any node. docs/how-to/troubleshoot.md explains every line.
@@ -72,26 +70,52 @@ async def doctor(
         return OK
     findings = await call.with_client(_examine)
     call.out.document({"checks": findings})
-    rows = [[f.check, "ok" if f.ok else "PROBLEM", f.found, f.advice] for f in findings]
+    rows = [[f.check, f.result, f.found, f.advice] for f in findings]
     call.out.table(["check", "result", "found", "advice"], rows)
     return OK if all(finding.ok for finding in findings) else FAILED
 
 
 async def _examine(db: Client) -> list[Finding]:
     health, stats, map = await db.health(), await db.stats(), await db.map()
+    contacts = await _contacts(db, map)
     return [
         _nodes(stats),
-        *await _coordinator(db),
+        *await _coordinator(db, map, contacts),
         await _serving(db, health, map),
         *[_warning(text) for text in health.warnings],
         *_keyspaces(map),
         *_quotas(map, stats),
         _members(stats, health.serving),
-        _zones(stats),
+        zone_checks.shared_zones(stats),
+        *zone_checks.groups_at_risk(map),
+        *zone_checks.unknown_primary_zones(map),
+        *zone_checks.distance(map, contacts),
         *_payload(health),
         *_moves(map),
         *[_staged(name, staging) for name, staging in map.staged.items()],
     ]
+
+
+async def _contacts(db: Client, map: PublicMap) -> list[NodeContact]:
+    """Ask all running nodes at once, if there are several zones. Leave out those that do not answer."""
+    if len(zone_checks.zones_of(map)) < 2:
+        return []
+    asked = [_contact(db, node.id, node.zone) for node in map.nodes if node.zone and node.state in ("up", "draining")]
+    return [contact for contact in await asyncio.gather(*asked) if contact]
+
+
+async def _contact(db: Client, node: str, zone: str) -> NodeContact | None:
+    trips_s = []
+    try:
+        for _ in range(3):
+            began_s = time.monotonic()
+            async with asyncio.timeout(CONTACT_WAIT_S):
+                fields = await db.call("samples", {"since_s": NEVER_S}, node=node)
+            trips_s.append(time.monotonic() - began_s)
+        reply = msgspec.convert(fields, SamplesReply, builtin_types=(bytes,))
+    except (BusKVError, TimeoutError, msgspec.ValidationError):  # release 0.2.0 lacks the verb
+        return None
+    return NodeContact(zone, 1000 * min(trips_s), reply.get("nats"))
 
 
 def _warning(text: str) -> Finding:
@@ -120,11 +144,11 @@ def _nodes(stats: ClusterStats) -> Finding:
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 
 
-async def _coordinator(db: Client) -> list[Finding]:
+async def _coordinator(db: Client, map: PublicMap, contacts: Sequence[NodeContact]) -> list[Finding]:
     try:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
             reply = shaped(await db.admin("check", {}), StoreCheck)
-            releases = await _releases(db) if not reply.is_behind else []
+            status = await _upgrade_status(db) if not reply.is_behind else None
     except (NoCoordinator, OutcomeUnknown, TimeoutError):
         advice = "run bus-kv serve coordinator; if one is running, check JetStream"
         found = "none is active: reads and writes continue, but failover does not work"
@@ -139,16 +163,29 @@ async def _coordinator(db: Client) -> list[Finding]:
         found = f"the store fails, so failover does not work: {failure}"
         return [active, Finding("map", False, found, advice)]
     if not reply.is_behind:
-        return [active, Finding("map", True, version), *releases, *_recovered(reply.recovered)]
+        return [
+            active,
+            *zone_checks.missing_standby(map, status.coordinators if status else []),
+            Finding("map", True, version),
+            *zone_checks.map_at_risk(map, reply.servers, contacts),
+            *_releases(status),
+            *_recovered(reply.recovered),
+        ]
     found = f"the store has {version}, but nodes have a newer one"
     return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
 
 
-async def _releases(db: Client) -> list[Finding]:
+async def _upgrade_status(db: Client) -> UpgradeStatus | None:
     try:
-        is_mixed, found, advice = summary_of(shaped(await db.admin("upgrade", {}), UpgradeStatus))
+        return shaped(await db.admin("upgrade", {}), UpgradeStatus)
     except ShardUnavailable:
-        return []  # there is no map yet
+        return None  # there is no map yet
+
+
+def _releases(status: UpgradeStatus | None) -> list[Finding]:
+    if status is None:
+        return []
+    is_mixed, found, advice = summary_of(status)
     return [Finding("releases", not is_mixed, found, advice)]
 
 
@@ -256,24 +293,6 @@ def _staged(name: str, staging: PublicStaging) -> Finding:
     found = f"{name} was staged for {staging.target} {age_s // 60:,.0f} min ago"
     advice = f"if no restore is running: bus-kv keyspaces delete {name} --force"
     return Finding("restore", True, found, advice)
-
-
-def _zones(stats: ClusterStats) -> Finding:
-    """Check for replicas that share a zone although a node in an unused zone is available."""
-    zones = {node.id: node.zone for node in stats.nodes}
-    available = {n.zone for n in stats.nodes if n.state == "up" and not n.trouble} - {None}
-    sharing: list[str] = []
-    for group in stats.groups:
-        members = [r.node for r in group.replicas if r.role != "learner"]
-        used = [zone for node in members if (zone := zones.get(node))]
-        if len({*used}) < len(used) and available - {*used}:
-            sharing.append(group.id)
-    if not sharing:
-        return Finding("zones", True, "replicas span as many zones as possible")
-    names = ", ".join(sharing[:10])
-    found = f"replicas share a zone in {len(sharing)} of {stats.total_groups} groups: {names}"
-    advice = "the balancer fixes this; if auto_balance is off, run bus-kv shards rebalance"
-    return Finding("zones", False, found, advice)
 
 
 # ---- recover ----

@@ -1,0 +1,17 @@
+"""One line of `bus-kv doctor`."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    check: str
+    ok: bool
+    found: str
+    advice: str | None = None
+    warning: bool = False
+    """Nothing has failed, but the layout has a risk. The operator may have chosen it, so the finding is `ok`."""
+
+    @property
+    def result(self) -> str:
+        return "PROBLEM" if not self.ok else "WARNING" if self.warning else "ok"
