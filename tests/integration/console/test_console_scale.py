@@ -65,21 +65,18 @@ async def test_troubled_nodes_are_in_view_among_a_hundred(nats_url: str, root: s
 
 async def test_nodes_are_grouped_by_zone(nats_url: str, root: str, browser: Browser) -> None:
     async with replay_on(nats_url, root) as replay:
-        running = [node for node in replay.recorded["map"]["nodes"] if node["state"] == "up"]
-        zones = [None, "ap", "eu", "eu", "us", "us"]
-        nodes = [node | {"zone": zone} for node, zone in zip(running, zones, strict=False)]
+        zones = {"n1": None, "n2": "ap", "n3": "eu", "n4": "eu", "n5": "us", "n6": "us"}
+        nodes = [node | {"zone": zones[node["id"]]} for node in replay.recorded["map"]["nodes"] if node["id"] in zones]
         replay.change_map(nodes=nodes, settings={"primary_zones": ["us", "eu"]})
         async with console_on(nats_url, root) as url, page_of(browser, url) as page:
             labels = [r"Zone us\s+2 of 2 up\s+primaries #1", r"Zone eu\s+2 of 2 up\s+primaries #2"]
             labels += [r"Zone ap\s+1 of 1 up\s*$", r"No zone\s+1 of 1 up\s*$"]
             await expect(page.locator(".zone > .bar")).to_have_text([*map(re.compile, labels)])
             eu = page.get_by_role("region", name="Zone eu")
-            await expect(eu.get_by_role("article").get_by_role("heading")).to_have_text([n["id"] for n in nodes[2:4]])
+            await expect(eu.get_by_role("article").get_by_role("heading")).to_have_text(["n3", "n4"])
 
-            replay.hung.add(nodes[2]["id"])
+            replay.hung.add("n3")
             await expect(eu).to_contain_text("1 of 2 up")
-        ran = await run_module("bus_kv", "top", "--nats", nats_url, "--root", root)
-        assert re.search(rf"^{nodes[1]['id']} +ap ", ran.text, re.MULTILINE), ran.text
 
 
 async def test_load_and_operations_cover_a_hundred_nodes(nats_url: str, root: str, browser: Browser) -> None:
@@ -132,9 +129,10 @@ async def test_top_shows_a_hundred_nodes_without_reading_their_whole_hour(nats_u
     async with replay_on(nats_url, root, minutes=60) as replay:
         await until(has_printed)
     assert "100 nodes, 40 groups, 1,000 shards" in lines[0]
-    nodes = [line.split()[:2] for line in lines if re.match(r"n\d+ ", line)]
+    nodes = [line.split()[:3:2] for line in lines if re.match(r"n\d+ ", line)]
     troubled = [node for node in nodes if node[1] != "up"]
     assert len(nodes) == 100
+    assert ["n1", "zone-b"] in [line.split()[:2] for line in lines]
     assert [replay.recorded["killed"], "down"] in nodes[: len(troubled)]
     assert sum([count for _, count in replay.pages]) < 100 * 300 // SAMPLE_S
 
