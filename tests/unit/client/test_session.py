@@ -344,6 +344,17 @@ def test_a_strategy_chooses_the_gateway_of_a_call() -> None:
     assert [first.subject, second.subject] == ["bkv.node.n1.verb.health", "bkv.node.n2.verb.health"]
 
 
+def test_a_call_fails_with_the_reason_of_a_node_although_the_others_are_gone() -> None:
+    client = Client()
+    client.session.call("map", {}, "call", client.now_ns)
+    [first] = client.sent()
+    client.reply(first, ShardUnavailable("the map's store does not answer").to_body())
+    while not client.outcomes:
+        for request in client.later(100):
+            client.reply(request, None)
+    assert "store does not answer" in client.outcomes[0].message
+
+
 def test_a_quick_verb_gets_many_short_attempts() -> None:
     client, attempts = Client(), 0
     client.session.call("health", {}, "call", client.now_ns)
