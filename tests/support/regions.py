@@ -30,7 +30,9 @@ class ShippedCluster(RegionalCluster):
         authority.cert_pem.write_to_path(self.folder / "ca.pem")
         certificate.cert_chain_pems[0].write_to_path(self.folder / "server.pem")
         certificate.private_key_pem.write_to_path(self.folder / "server.key")
-        rights = (await run_module("bus_kv", "permissions", "--account", "BUS_KV", "--js-domain", "hub")).text
+        rights = (
+            await run_module("bus_kv", "permissions", "--account", "BUS_KV", "--js-domain", "hub", fresh=True)
+        ).text
         (self.folder / "bus_kv.conf").write_text(re.sub(r"\$BUS_KV_\w+", '"CHANGE_ME"', rights))
         await super()._start_nats()
 

@@ -344,15 +344,17 @@ def test_a_strategy_chooses_the_gateway_of_a_call() -> None:
     assert [first.subject, second.subject] == ["bkv.node.n1.verb.health", "bkv.node.n2.verb.health"]
 
 
-def test_a_call_fails_with_the_reason_of_a_node_although_the_others_are_gone() -> None:
-    client = Client()
+def test_a_call_fails_with_the_reason_of_a_node_although_its_last_attempt_found_none() -> None:
+    client, refusal = balanced("round_robin"), ShardUnavailable("the map's store does not answer")
     client.session.call("map", {}, "call", client.now_ns)
-    [first] = client.sent()
-    client.reply(first, ShardUnavailable("the map's store does not answer").to_body())
-    while not client.outcomes:
-        for request in client.later(100):
-            client.reply(request, None)
-    assert "store does not answer" in client.outcomes[0].message
+    [first] = chosen(client)
+    client.session.step(Responded(first.correlation, encode_cbor(refusal.to_body())), client.now_ns)
+    client.now_ns += 10 * SECOND_NS - 1
+    client.session.on_deadline(client.now_ns)
+    [second] = chosen(client)
+    client.session.step(Responded(second.correlation, None), client.now_ns)
+    client.sent()
+    assert [outcome.message for outcome in client.outcomes] == [refusal.message]
 
 
 def test_a_quick_verb_gets_many_short_attempts() -> None:
