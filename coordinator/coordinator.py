@@ -63,7 +63,8 @@ class CoordinatorMachine:
         nonce = config.nonce()
         self.dropped = context.dropped
         self.endpoint = Endpoint()
-        self.lease = Lease(context, nonce)
+        self._coordinators = Coordinators(context)
+        self.lease = Lease(context, nonce, self._coordinators.heard_ns)
         self.operations = Operations()
         self._detector = Detector(knobs, settings_of(ShardMap(), knobs))
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
@@ -71,7 +72,6 @@ class CoordinatorMachine:
         self._range_orders = RangeOrders(context)
         self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
-        self._coordinators = Coordinators(context)
         self._admin = Admin(view, context.query, context.ask_store, self.operations, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
         self._is_dirty = True

@@ -6,6 +6,8 @@ compare-and-set. A coordinator takes a lease that has not changed for `lease_s` 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from bus_kv.core.machine import Note, StoreCas, Stored, StoreGet
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import SECOND_NS
@@ -15,8 +17,9 @@ KEY = "leader"
 
 
 class Lease:
-    def __init__(self, context: CoordinatorContext, nonce: str) -> None:
-        self._context = context
+    def __init__(self, context: CoordinatorContext, nonce: str, heard_ns: Callable[[str], int]) -> None:
+        """`heard_ns` returns the time of another coordinator's last heartbeat, or 0."""
+        self._context, self._heard_ns = context, heard_ns
         self.active = False
         self.pending = 0
         """Correlation of the store request in flight, or 0."""
@@ -42,12 +45,14 @@ class Lease:
             else:
                 self._context.note_store(KEY, stored.failure)
             return
-        if self._last.document != stored.document:
-            self._changed_ns = now_ns
-        self._last, self._answered_ns = stored, now_ns
-        self._context.view.store_servers = stored.servers or self._context.view.store_servers
         record = stored.document or {}  # any client may have written it
         holder = str(record.get("holder") or "")
+        if self._last.document != stored.document:
+            # The holder and the store's leader may fail together. The last renewal then shows only after the election.
+            is_gone = holder == self._holder and now_ns - self._heard_ns(holder) >= self._lease_ns
+            self._changed_ns = self._answered_ns if is_gone and self._answered_ns is not None else now_ns
+        self._last, self._answered_ns = stored, now_ns
+        self._context.view.store_servers = stored.servers or self._context.view.store_servers
         self.active = record.get("nonce") == self._nonce
         if not self.active and (not holder or now_ns - self._changed_ns >= self._lease_ns):
             self._send(is_write=True)

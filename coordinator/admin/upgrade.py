@@ -51,6 +51,10 @@ class Coordinators:
         beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes, is_active=is_active)
         self._context.add_effect(Publish(subject, beat.encode()))
 
+    def heard_ns(self, id: str) -> int:
+        """Return the time of another coordinator's last heartbeat, or 0."""
+        return self._heard_ns.get(id, 0)
+
     def on_heartbeat(self, beat: CoordinatorBeat) -> None:
         id = beat.coordinator
         if id in self._heard_ns:
