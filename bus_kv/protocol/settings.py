@@ -100,7 +100,7 @@ class Settings:
         Setting(
             _ZONES,
             "the zones for primaries, best first, such as eu,us. Each primary moves to the best zone in which its "
-            "group has a healthy member, even if auto_balance is off.",
+            "group has a healthy member, even if auto_balance is off, but not if auto_failover is.",
         ),
     ] = ()
 

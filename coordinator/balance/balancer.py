@@ -28,7 +28,7 @@ from coordinator.shards.ranges import with_shards
 from coordinator.view import ClusterView, Delays
 
 DUTIES = (node_planners.drain, shard_planners.other_factor, node_planners.return_primaries)
-"""Planners for operator requests. They run even if the cluster is not at rest or `auto_balance` is off."""
+"""Planners for what operators have asked for. They run even if the cluster is not at rest or `auto_balance` is off."""
 PLANNERS = (
     # Adjust the number of groups before moving replicas, so that data is copied only once.
     shard_planners.missing_group,

@@ -324,6 +324,8 @@ async def shards_transfer(
 ) -> None:
     """Make another member the primary of a shard's group. The old primary remains a member.
 
+    If primary_zones prefers another member's zone, the primary returns there after ten minutes.
+
     - `bus-kv shards transfer s1 --to n2`
     """
     _print_roles(call, shaped(await call.admin("transfer", {"shard": shard, "to": to}), ServedGroup))
@@ -333,7 +335,8 @@ async def failover_run(call: Call, shard: ShardOrGroup) -> None:
     """Force a failover of a shard's group to another member.
 
     The old primary leaves the group, rejoins as a learner and becomes a member again. No write acknowledged at
-    quorum is lost. To choose the new primary, use bus-kv shards transfer.
+    quorum is lost. To choose the new primary, use bus-kv shards transfer. If primary_zones prefers another
+    member's zone, the primary returns there after ten minutes.
 
     - `bus-kv failover run s1`
     - `bus-kv failover run g1 --json`

@@ -4,43 +4,18 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import pytest
-from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest, ShardUnavailable
-from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.codec import encode_json, unshaped
-from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, decode_heartbeat
-from bus_kv.protocol.settings import Settings
-from bus_kv.protocol.shard_map import Group, Keyspace, Member, NodeState, ShardMap, stored_map, to_document
-from coordinator.balance import balancer
+from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_heartbeat
+from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, stored_map, to_document
 from coordinator.balance.balancer import next_steps
 from coordinator.balance.nodes import Lead, MoveReplica, ended_moves
-from coordinator.view import ClusterView
-from tests.support.maps import EMPTY_MAP, a_group, a_map, a_node, members_of
+from tests.support.maps import EMPTY_MAP
+from tests.support.plans import draining, executed, layouts, map_of, planned, view_of, weighed
 from tests.support.slow import for_all
-
-
-def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
-    """Build a map. A group is the digits of its members, primary first. A node is a digit; a space means no zone."""
-    known = {f"n{n}": a_node(f"n{n}", zone=zones[at : at + 1].strip() or None) for at, n in enumerate(nodes)}
-    records = {
-        f"g{i}": a_group(
-            f"g{i}", epoch=i, factor=len(groups[0]), members=members_of(" ".join(f"n{n}" for n in members))
-        )
-        for i, members in enumerate(groups, 1)
-    }
-    factor = len(groups[0])
-    keyspace = Keyspace(replication_factor=factor)
-    return a_map(
-        *records.values(), keyspace=keyspace, nodes=known.values(), settings=Settings(5, 3, 3, groups=len(groups))
-    )
-
-
-def view_of(map: ShardMap) -> ClusterView:
-    return ClusterView(beats={id: Heartbeat(id, "i", (1, "r")) for id in map.nodes})
 
 
 def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
@@ -48,18 +23,6 @@ def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
     steps = [step for step in next_steps(map, view) if isinstance(step, MoveReplica)]
     ended = {id: group.move for id, group in ended_moves(map, view).items()}
     return ended or {step.group: (step.source, step.target) for step in steps}
-
-
-def planned(map: ShardMap, view: ClusterView) -> dict[str, Any]:
-    """Return the whole plan, and its steps by kind."""
-    plan = unshaped(balancer.rebalance_plan(map, view))
-    assert "more" not in plan
-    kinds = {"replicas": "replica", "primaries": "primary"}
-    return plan | {name: [s for s in plan["steps"] if s["kind"] == kind] for name, kind in kinds.items()}
-
-
-def draining(map: ShardMap, id: str) -> ShardMap:
-    return replace(map, nodes={**map.nodes, id: replace(map.nodes[id], state=NodeState.DRAINING)})
 
 
 def test_a_replica_moves_from_a_full_node_to_an_empty_one() -> None:
@@ -157,49 +120,6 @@ def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
     assert next_steps(map, view), "it does so although it is not automatic"
 
 
-def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
-    """Return a view in which the groups have these megabytes and thousands of operations per second."""
-    view = view_of(map)
-    view.knobs = replace(view.knobs, balance_bytes_min=1, balance_load_min=1)
-    for at_s in (0, 100):
-        for node in map.nodes:
-            led = [
-                ReplicaReport(
-                    group.id,
-                    group.epoch,
-                    group.nonce,
-                    "active",
-                    (1, 1),
-                    1,
-                    1,
-                    1,
-                    bytes=megabytes << 20,
-                    operations=at_s * 1000 * load,
-                    shards={map.shards_of(group.id)[0].id: (1, megabytes << 20, at_s * 1000 * load)},
-                )
-                for group, (megabytes, load) in zip(map.groups.values(), sizes, strict=True)
-                if group.primary == node
-            ]
-            beat = Heartbeat(node, "i", (1, "r"), map_version=1, groups=led)
-            view.loads.on_heartbeat(beat, map, at_s * SECOND_NS)
-    return view
-
-
-def executed(map: ShardMap, plan: dict[str, Any]) -> ShardMap:
-    groups = {**map.groups}
-    for step in plan["replicas"]:
-        group, source, target = groups[step["group"]], step["from"], step["to"]
-        assert group.member(source)
-        assert not group.member(target)
-        members = (*(m for m in group.members if m.node != source), Member(target, "i"))
-        primary = target if group.primary == source else group.primary
-        groups[group.id] = replace(group, members=members, primary=primary)
-    for step in plan["primaries"]:
-        assert groups[step["group"]].primary == step["from"]
-        groups[step["group"]] = replace(groups[step["group"]], primary=step["to"])
-    return replace(map, groups=groups)
-
-
 def held(map: ShardMap, sizes: Sequence[tuple[int, int]]) -> tuple[Counter[str], Counter[str]]:
     """Return the megabytes of each node's replicas, and the load of the groups that it leads."""
     megabytes, loads = Counter[str](), Counter[str]()
@@ -238,22 +158,6 @@ def test_primaries_are_swapped_if_one_node_leads_the_busy_groups() -> None:
 def zones_of(group: Group, map: ShardMap) -> list[str]:
     """Return the zones of the members that have one."""
     return sorted(zone for m in group.members if (zone := map.nodes[m.node].zone))
-
-
-@st.composite
-def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
-    """Generate groups of any size and placement, on nodes with various weights and zones."""
-    nodes = "123456"[: draw(st.integers(2, 6))]
-    factor = draw(st.integers(2, min(3, len(nodes))))
-    members = st.permutations(nodes).map(lambda order: "".join(order[:factor]))
-    groups = draw(st.lists(members, min_size=1, max_size=8))
-    zones = draw(st.one_of(st.just(""), st.text("abcd ", min_size=len(nodes), max_size=len(nodes))))
-    map = map_of(*groups, nodes=nodes, zones=zones)
-    weights = {id: draw(st.sampled_from((1, 1, 2, 3))) for id in map.nodes}
-    weighted = {id: replace(node, weight=weights[id]) for id, node in map.nodes.items()}
-    size = st.one_of(st.integers(0, 5), st.integers(0, 1000))
-    sizes = draw(st.lists(st.tuples(size, size), min_size=len(groups), max_size=len(groups)))
-    return replace(map, nodes=weighted), sizes
 
 
 @for_all(layouts(), examples=200)

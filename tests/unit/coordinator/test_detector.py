@@ -277,3 +277,13 @@ def test_an_orderly_restart_is_no_outage() -> None:
         watch.runs["n1"] += 1
         watch.beat("n1")
     assert watch.detector.quarantined == set()
+
+
+def test_a_node_flaps_from_its_third_outage_in_five_minutes() -> None:
+    watch, flaps = Watch(), []
+    for _ in range(3):
+        watch.run(20, "n2")
+        watch.run(20, "n1", "n2")
+        flaps.append(watch.detector.is_flapping("n1", watch.now_ns))
+    watch.run(200, "n1", "n2")
+    assert [*flaps, watch.detector.is_flapping("n1", watch.now_ns)] == [False, False, True, False]
