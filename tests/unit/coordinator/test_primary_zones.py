@@ -164,6 +164,11 @@ def test_a_group_gets_a_replica_in_the_best_zone_that_has_a_node() -> None:
     assert next_steps(map, reporting(map)) == [MoveReplica("g1", "n3", "n2")]
 
 
+def test_the_last_replica_in_the_best_zone_stays_although_the_nodes_are_uneven() -> None:
+    map = three("1", "1", "1")
+    assert next_steps(map, reporting(map)) == []
+
+
 def test_a_smaller_group_keeps_its_replica_in_the_best_zone() -> None:
     map = changed(three("123", zones="c"), factor=2)
     roles = shrink(map.groups["g1"], map)
