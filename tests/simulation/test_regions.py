@@ -2,10 +2,19 @@
 
 import pytest
 
+from tests.simulation.planted import lease
 from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import Violation
 from tests.support.slow import slow
 
 
-@pytest.mark.parametrize("seed", [5, *map(slow, (2, 3, 4, 8, 9))])
+@pytest.mark.parametrize("seed", [16, *map(slow, (23, 24, 25, 26, 34))])
 def test_regions_are_cut_off_and_mended(seed: int) -> None:
     assert run(seed, has_regions=True).acknowledged
+
+
+@pytest.mark.slow
+def test_a_failover_that_ignores_the_lease_of_a_cut_region_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    lease.no_wait(monkeypatch)
+    with pytest.raises(Violation, match="RL5"):
+        all(run(seed, has_regions=True) for seed in range(16, 100))

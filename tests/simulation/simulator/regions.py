@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 ZONES = ("z0", "z1", "z2")
 ROUND_TRIPS_MS = {frozenset({"z0", "z1"}): 30, frozenset({"z1", "z2"}): 60, frozenset({"z0", "z2"}): 80}
+ROUND_TRIP_MS = max(ROUND_TRIPS_MS.values())
+LEASES_MS = (100, 2000)
+"""Choices for `read_lease_ms`. A failover between regions outlasts the usual lease, and so would hide its faults."""
 STORE_NS = 15 * MILLISECOND_NS
 """Half of the time that the leader of the store needs to reach its nearest peer."""
 CUT_NS_MAX = 5 * SECOND_NS
@@ -35,6 +38,7 @@ def draw_regions(world: World) -> Shape:
     # An attempt that is shorter than two round trips could never succeed.
     knobs = replace(
         shape.knobs,
+        read_lease_ms=world.random("region leases").choice(LEASES_MS),
         client_attempt_ms=max(shape.knobs.client_attempt_ms, 250),
         answer_within_ms=max(shape.knobs.answer_within_ms, 500),
     )
@@ -82,10 +86,10 @@ class Regions:
         """Repeat the settings, which a fault may lose, and sometimes prefer other zones or shorten the lease."""
         if self._random.random() < 0.2:
             self._order = self._draw_order()
-        self._configure(self._random.choice([0, 80, 80, 80, 80]))
+        self._configure(ROUND_TRIP_MS if self._random.random() < 0.8 else 0)
         self._later(self._operate)
 
-    def _configure(self, round_trip_ms: int = 80) -> None:
+    def _configure(self, round_trip_ms: int = ROUND_TRIP_MS) -> None:
         node = self._random.choice(self._cluster.nodes)
         self._cluster.order(node, "config", primary_zones=self._order, round_trip_ms=round_trip_ms)
 

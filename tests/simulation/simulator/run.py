@@ -26,7 +26,7 @@ from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.locks import LockUsers, for_locks
 from tests.simulation.simulator.logs import Logs
 from tests.simulation.simulator.refreshes import Refreshes
-from tests.simulation.simulator.regions import Regions, draw_regions
+from tests.simulation.simulator.regions import ROUND_TRIP_MS, Regions, draw_regions
 from tests.simulation.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulation.simulator.spare import Spare
 from tests.simulation.simulator.transactions import Transactions
@@ -100,8 +100,9 @@ def run(
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(patch.object(module, name, getattr(module, name) // shape.haste))
-            if not has_regions:  # a wait for longer grants than anybody makes would hide faults of the lease
-                hasty.enter_context(patch.object(lease, "READ_LEASE_MS_MAX", 100))
+            # A wait for longer grants than anybody makes would hide faults of the lease.
+            longest_ms = shape.knobs.read_lease_ms + lease.ROUND_TRIPS * ROUND_TRIP_MS if has_regions else 100
+            hasty.enter_context(patch.object(lease, "READ_LEASE_MS_MAX", longest_ms))
             return _run(world, shape, has_disaster, has_watchers, has_cuts, has_locks, has_refreshes, has_regions)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
