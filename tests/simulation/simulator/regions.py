@@ -157,10 +157,13 @@ class Regions:
         live = [m.node for m in (group.served or group).members if self._zone_of(m.node) not in self._cut]
         if self._cut and len(live) < max((group.served or group).quorum, majority(group.factor)):
             return True  # the group may have to wait for the region
-        # Replicas move only in a healthy cluster. Until then a group may lack a member in the best zone.
-        may_move = self._cluster.shape.knobs.auto_balance and not self._cut
-        able = [*filter(self._keeps_time, [node.name for node in self._cluster.nodes] if may_move else live)]
-        is_best = all(self._rank(group.primary) <= self._rank(node) for node in able)
+        nodes = [node.name for node in self._cluster.nodes]
+        if not self._cut and (len(live) != min(group.factor, len(nodes)) or group.move):
+            return False  # the member in the best zone may be yet to come
+        # Replicas move only in a healthy cluster, and only to a better zone than any that the group has.
+        if self._cluster.shape.knobs.auto_balance and not self._cut:
+            live += [node for node in nodes if self._rank(node) < min(map(self._rank, live))]
+        is_best = all(self._rank(group.primary) <= self._rank(node) for node in live if self._keeps_time(node))
         return is_best and group.state is GroupState.ACTIVE and group.primary in live
 
     def _keeps_time(self, node: str) -> bool:
