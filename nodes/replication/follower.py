@@ -254,6 +254,7 @@ class CatchUp:
         """Number of the request in flight. Replies to earlier requests are ignored."""
         self._asked: tuple[_Fetching, Position] | None = None
         """The request that has no reply yet. A repeat keeps its number, because a large reply may only be slow."""
+        self._last_when_asked: Position = (0, 0)
         self.retry_ns = NEVER_NS
 
     def start(
@@ -278,13 +279,16 @@ class CatchUp:
 
     def on_deadline(self, now_ns: int) -> None:
         if self._fetch is not None and self.retry_ns <= now_ns:
-            self._request(self._fetch, self._log.last)
+            after, asked = self._log.last, self._asked
+            if asked and asked[0] is self._fetch and after == self._last_when_asked:
+                after = asked[1]  # with slow replies, a search for the shared position would begin again for ever
+            self._request(self._fetch, after)
 
     def _request(self, fetch: _Fetching, after: Position) -> None:
         log = self._log
         if self._asked is None or self._asked[0] is not fetch or self._asked[1] != after:
             self._request_number += 1
-        self._asked = fetch, after
+        self._asked, self._last_when_asked = (fetch, after), log.last
         self.retry_ns = log.now_ns + log.knobs.pull_retry_ms * MILLISECOND_NS
         request = replication.Fetch(log.group.id, *log.promised, fetch.source.incarnation, after)
         log.environment.request(fetch.source.node, request, bind(self._on_reply, self._request_number, after))
