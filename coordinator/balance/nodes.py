@@ -212,7 +212,7 @@ def even_replicas(map: ShardMap, view: ClusterView) -> list[Step]:
             target = _target(group, full.id, map, view, load) if group.member(full.id) else None
             if target is None or target.id not in emptier:
                 continue
-            if _keeps_zones(group, full.id, target.id, map):
+            if _keeps_zones(group, full.id, target.id, map, view):
                 return [MoveReplica(group.id, full.id, target.id)]
     return []
 
@@ -233,18 +233,20 @@ def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
     def can(id: str, source: str, target: str) -> bool:
         group = map.groups[id]
         is_free = target not in unfit and group.member(target) is None
-        return is_free and _keeps_zones(group, source, target, map)
+        return is_free and _keeps_zones(group, source, target, map, view)
 
     swaps = plan_swaps(sizes, weights, view.knobs.balance_bytes_min, can)
     late = [id for id in map.groups if swaps and view.loads.current(id, map) is None]
     return [AwaitSizes(late[0])] if late else [MoveReplica(*swap) for swap in swaps]
 
 
-def _keeps_zones(group: Group, source: str, target: str, map: ShardMap) -> bool:
+def _keeps_zones(group: Group, source: str, target: str, map: ShardMap, view: ClusterView) -> bool:
     """Return whether the group spans at least as many zones after the move, and keeps its best one for primaries."""
     staying = roles.nodes_of(group) - {source}
-    if roles.primary_zones(map) and roles.rank_of(source, map) < roles.best_rank([*staying, target], map):
-        return False
+    if roles.primary_zones(map):
+        steady = [node for node in (*staying, target) if not view.is_flapping(node)]
+        if roles.rank_of(source, map) < roles.best_rank(steady, map):
+            return False
     zones = roles.zones_of(staying, map.nodes)
     return map.nodes[target].zone not in zones or map.nodes[source].zone in zones
 

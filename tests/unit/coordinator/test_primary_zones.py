@@ -169,6 +169,12 @@ def test_the_last_replica_in_the_best_zone_stays_although_the_nodes_are_uneven()
     assert next_steps(map, reporting(map)) == []
 
 
+def test_balancing_moves_no_replica_to_a_flapping_node_that_could_not_lead() -> None:
+    map = preferring("a", map_of("1", "1", nodes="12", zones="aa"))
+    assert next_steps(map, reporting(map)) == [MoveReplica("g1", "n1", "n2")]
+    assert next_steps(map, replace(reporting(map), is_flapping="n2".__eq__)) == []
+
+
 def test_a_smaller_group_keeps_its_replica_in_the_best_zone() -> None:
     map = changed(three("123", zones="c"), factor=2)
     roles = shrink(map.groups["g1"], map)
