@@ -117,14 +117,13 @@ class BatchTwins:
     first: Any = None
 
     def check(self, second: Any) -> None:
-        """Check that both replies agree on writes, and on gets in the shards that the batch writes to."""
+        """Check that both replies agree on writes, and on gets of the keys that the batch writes to."""
         if not (isinstance(self.first, dict) and isinstance(second, dict)):
             return
         results = [*zip(self.calls, self.first["results"], second["results"], strict=True)]
-        written = {(one.get("shard"), other.get("shard")) for call, one, other in results if call.is_write}
+        written = {call.key for call in self.calls if call.is_write}
         for call, one, other in results:
-            shards = (one.get("shard"), other.get("shard"))
-            is_known = "code" not in one and "code" not in other and shards in written
+            is_known = "code" not in one and "code" not in other and call.key in written
             # Only the home group returns versions to a duplicate.
             is_known = is_known and (one.get("version") is None) == (other.get("version") is None)
             if is_known and [one.get(n) for n in RESULT_FIELDS] != [other.get(n) for n in RESULT_FIELDS]:
