@@ -142,7 +142,8 @@ class CoordinatorMachine:
             case Stored() if event.correlation == self.lease.pending:
                 was_active = self.lease.active
                 self.lease.on_stored(event)
-                self._is_dirty |= self.lease.active != was_active
+                if self.lease.active != was_active:
+                    self._is_dirty, self._detector.active_since_ns = True, self._context.now_ns
             case Stored() if on_done := self._context.store_calls.pop(event.correlation, None):
                 on_done(event)
             case Stored():

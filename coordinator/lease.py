@@ -49,7 +49,10 @@ class Lease:
         holder = str(record.get("holder") or "")
         if self._last.document != stored.document:
             # The holder and the store's leader may fail together. The last renewal then shows only after the election.
-            is_gone = holder == self._holder and now_ns - self._heard_ns(holder) >= self._lease_ns
+            # More renewals mean that this coordinator was the one that was cut off.
+            count, before = record.get("count"), self._last.document or {}
+            is_last = holder == self._holder and type(count) is int and before.get("count") in (count - 1, count - 2)
+            is_gone = is_last and now_ns - self._heard_ns(holder) >= self._lease_ns
             self._changed_ns = self._answered_ns if is_gone and self._answered_ns is not None else now_ns
         self._last, self._answered_ns = stored, now_ns
         self._context.view.store_servers = stored.servers or self._context.view.store_servers

@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.local.cluster import HEALTHY_DEADLINE_S, LocalCluster
+from bus_kv.local.cluster import HEALTHY_DEADLINE_S, ClusterError, LocalCluster
 from bus_kv.local.link import Link
 from bus_kv.local.nats_server import NatsServer, free_ports
 from bus_kv.protocol.codec import decode_body, encode_json, shaped, unshaped
@@ -154,6 +154,9 @@ class RegionalCluster(LocalCluster):
     # ---- start and stop ----
 
     async def _start_nats(self) -> None:
+        record, names = self.folder / "regions", ",".join(self.regions)
+        if record.exists() and (earlier := record.read_text()) != names:  # the order gives the nodes their zones
+            raise ClusterError(f"the cluster in {self.folder} has the regions {earlier}: name them in this order")
         ports = free_ports(2 * len(self.regions))
         route_ports = dict(zip(self.regions, ports, strict=False))
         for (one, other), round_trip_ms in self.round_trips_ms.items():
@@ -165,6 +168,7 @@ class RegionalCluster(LocalCluster):
             routes = [link.url for (source, _), link in self.links.items() if source == name]
             region.hub.config, region.leaf.config = self._configs(name, route_ports[name], routes, leaf_port)
         await super()._start_nats()
+        record.write_text(names)
         await self._serve_links()
 
     def _configs(self, region: str, route_port: int, routes: list[str], leaf_port: int) -> tuple[str, str]:

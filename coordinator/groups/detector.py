@@ -103,6 +103,8 @@ class Detector:
         self._probes: list[str] = []
         self._announcements: list[tuple[Suspicion, bool]] = []
         self._ignore_until_ns = 0
+        self.active_since_ns = 0
+        """Earlier outages are no flapping. A standby that was itself cut off has seen all other regions fail."""
 
     @property
     def interval_ns(self) -> int:
@@ -127,8 +129,9 @@ class Detector:
         return outage.at_ns if outage else 0
 
     def is_flapping(self, node: str, now_ns: int) -> bool:
-        outages_ns = self._seen[node].outages_ns[-FLAPPING_OUTAGES:] if node in self._seen else []
-        return len(outages_ns) == FLAPPING_OUTAGES and now_ns - outages_ns[0] < OUTAGES_WINDOW * self.interval_ns
+        since_ns = max(now_ns - OUTAGES_WINDOW * self.interval_ns, self.active_since_ns)
+        outages_ns = self._seen[node].outages_ns if node in self._seen else []
+        return len(outages_ns) >= FLAPPING_OUTAGES and outages_ns[-FLAPPING_OUTAGES] > since_ns
 
     def expect(self, node: str, now_ns: int) -> None:
         """Start the heartbeat timeout of a node, unless the node is already known."""

@@ -44,6 +44,7 @@ class ShippedCluster(RegionalCluster):
             "hub-eu:7422": f"127.0.0.1:{leaf_port}",
             "/var/lib/nats": ".",
             "/etc/nats": str(self.folder),
+            "$BUS_KV_LEAF_PASSWORD": '"CHANGE_ME"',
             "include ": "include ../",
             "-eu\n": f"-{region}\n",
         }

@@ -324,7 +324,7 @@ async def shards_transfer(
 ) -> None:
     """Make another member the primary of a shard's group. The old primary remains a member.
 
-    If primary_zones prefers another member's zone, the primary returns there after ten minutes.
+    If primary_zones prefers another member's zone, the primary returns there within ten minutes.
 
     - `bus-kv shards transfer s1 --to n2`
     """
@@ -336,7 +336,7 @@ async def failover_run(call: Call, shard: ShardOrGroup) -> None:
 
     The old primary leaves the group, rejoins as a learner and becomes a member again. No write acknowledged at
     quorum is lost. To choose the new primary, use bus-kv shards transfer. If primary_zones prefers another
-    member's zone, the primary returns there after ten minutes.
+    member's zone, the primary returns there within ten minutes.
 
     - `bus-kv failover run s1`
     - `bus-kv failover run g1 --json`

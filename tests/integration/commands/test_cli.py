@@ -373,8 +373,9 @@ async def test_up_with_regions_lets_anyone_cut_one_off(start_up, tmp_path: Path)
     assert await ended(process) == (0, "")
     for pid in about["processes"].values():
         await until_gone(pid)
-    without = await run_module("bus_kv", "up", "--data", str(tmp_path))
-    assert (without.code, "start it with the same regions" in without.err) == (1, True)
+    for others, advice in (([], "with the same regions"), (["--regions", "us,eu,ap"], "the regions eu,us,ap")):
+        refused = await run_module("bus_kv", "up", "--data", str(tmp_path), *others)
+        assert (refused.code, advice in refused.err) == (1, True)
 
 
 @pytest.mark.usefixtures("nats_binary")

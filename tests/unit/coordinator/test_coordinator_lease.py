@@ -31,3 +31,7 @@ def test_the_wait_for_a_silent_holder_runs_while_the_store_is_down(last_heartbea
 
 def test_a_holder_that_renews_keeps_the_lease_although_its_heartbeats_are_lost() -> None:
     assert taken_at_s({second: second for second in range(100, 120)}, last_heartbeat_s=0) is None
+
+
+def test_a_standby_that_was_cut_off_leaves_the_lease_to_a_holder_that_went_on() -> None:
+    assert taken_at_s({100: 1, 101: 2, 109: 10, 110: 11}, last_heartbeat_s=101) is None

@@ -279,6 +279,14 @@ def test_an_orderly_restart_is_no_outage() -> None:
     assert watch.detector.quarantined == set()
 
 
+def test_outages_that_a_standby_has_seen_are_no_flapping() -> None:
+    watch = Watch()
+    for _ in range(3):
+        watch.bounce("n1")
+    watch.detector.active_since_ns = watch.now_ns
+    assert not watch.detector.is_flapping("n1", watch.now_ns)
+
+
 def test_a_node_flaps_from_its_third_outage_in_five_minutes() -> None:
     watch, flaps = Watch(), []
     for _ in range(3):
