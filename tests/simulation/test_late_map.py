@@ -116,7 +116,7 @@ def test_a_request_for_the_map_does_not_share_a_read_that_began_before_it() -> N
     stage = LateMap()
     node, held = stage.cluster.peers["n4"], list[Callable[[], None]]()
     store, node.store = node.store, Mock()
-    node.store.submit = lambda read, on_reply: store.submit(read, lambda s: held.append(lambda: on_reply(s)))
+    node.store.submit = lambda read, on_reply, _: store.submit(read, lambda s: held.append(lambda: on_reply(s)))
     stage.send("map", {}, only="n4")
     stage.until(lambda: bool(held), "the first read")
     stage.miss("create_keyspace", keyspace="new", group="g1")
