@@ -34,7 +34,7 @@ class NatsClient(Client):
     - Its owner reads and writes the socket: see `take_over` and `write`.
     - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
     - It drops buffered messages after the process was paused: a duplicate is safe only while its id is remembered.
-    - It closes a TLS connection without a warning from asyncio.
+    - It tries again after a broken TLS handshake, and closes a TLS connection without a warning from asyncio.
     - It adopts the max_payload of its account or user, which the server announces after the login.
     - It lets its owner keep the connection when the server refuses a subscription for its limit.
     """
@@ -192,7 +192,13 @@ def _skip_a_pass(transport: asyncio.Transport) -> None:
 
 async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:
     """Start TLS, and tell the stream's protocol. nats-py does not, so asyncio would log a warning at each close."""
-    await type(transport).connect_tls(transport, *arguments, **options)
+    try:
+        await type(transport).connect_tls(transport, *arguments, **options)
+    except Exception:
+        # The plain stream no longer learns of its end. nats-py would wait for that for ever, and not try again.
+        transport._io_writer.transport.abort()
+        transport._io_writer = None
+        raise
     # The protocol is gone if the server has already closed the connection, as it does for a refused certificate.
     with contextlib.suppress(AttributeError):
         transport._io_writer.transport.get_protocol()._over_ssl = True

@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 
 from bus_kv.local.cluster import ClusterError, LocalCluster
+from bus_kv.local.nats_server import next_free_port
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import Cluster, cluster_on
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module, until_gone
@@ -358,7 +359,8 @@ async def ended(process: asyncio.subprocess.Process) -> tuple[int, str]:
 @pytest.mark.usefixtures("nats_binary")
 @pytest.mark.slow
 async def test_up_with_regions_lets_anyone_cut_one_off(start_up, tmp_path: Path):
-    process, about = await start_up(tmp_path, "--regions", "eu,us,ap", "--no-console")
+    port = str(next_free_port(14_222))  # the other tests of `up` compete for the ports from 4222 on
+    process, about = await start_up(tmp_path, "--regions", "eu,us,ap", "--no-console", "--port", port)
 
     async def run_in(region: str, *words: str) -> Any:
         return (await run_module("bus_kv", *words, "--json", "--nats", about["regions"][region])).document()

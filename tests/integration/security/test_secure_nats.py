@@ -187,6 +187,24 @@ async def test_a_certificate_failure_names_the_option(tls: SecureNats) -> None:
         await NatsBus(ConnectOptions(servers=tls.node.servers)).open()
 
 
+async def test_a_broken_handshake_is_repeated() -> None:
+    attempts = asyncio.Semaphore(0)
+
+    async def break_off(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b'INFO {"tls_required":true}\r\n')
+        await reader.read(1)
+        writer.close()
+        attempts.release()
+
+    async with await asyncio.start_server(break_off, "127.0.0.1", 0) as server, asyncio.timeout(DEADLINE_S):
+        bus = NatsBus(ConnectOptions((f"tls://127.0.0.1:{server.sockets[0].getsockname()[1]}",)))
+        opening = asyncio.create_task(bus.open(DEADLINE_S))
+        for _ in range(2):
+            await attempts.acquire()
+        opening.cancel()
+        await asyncio.wait([opening])
+
+
 async def test_closing_a_tls_connection_logs_nothing(tls: SecureNats, caplog: pytest.LogCaptureFixture) -> None:
     bus = NatsBus(tls.node)
     await bus.open()
