@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 import json
+import random
 import re
 import socket
+from itertools import islice
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,6 +20,8 @@ DEFAULT_PORT = 4222
 _HOST = "127.0.0.1"
 _PORTS_TRIED_MAX = 100
 _PORT_END = 65_536
+_QUIET_PORTS = range(15_000, 32_768)
+"""The kernel gives none of these to a socket that asks for any port, so they stay free until their process starts."""
 _LOG_LINES_MAX = 5
 _INFO_BYTES_MAX = 1 << 20
 
@@ -61,9 +65,8 @@ def next_free_port(first: int = DEFAULT_PORT) -> int:
 
 def free_ports(count: int) -> list[int]:
     """Pick any free ports, for processes that must know each other's before they start."""
-    with contextlib.ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
-        return [probe.getsockname()[1] for probe in probes]
+    candidates = random.SystemRandom().sample(_QUIET_PORTS, count + _PORTS_TRIED_MAX)
+    return [*islice(filter(is_free_port, candidates), count)]
 
 
 def is_free_port(port: int) -> bool:

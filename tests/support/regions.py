@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import trustme
 
-from bus_kv.local.nats_server import free_ports
 from bus_kv.local.regions import UNREACHABLE_ROUTE, RegionalCluster
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
@@ -42,14 +41,14 @@ class ShippedCluster(RegionalCluster):
             '["nats://hub-eu:6222", "nats://hub-us:6222", "nats://hub-ap:6222"]': json.dumps(routes),
             "0.0.0.0:7422": f"127.0.0.1:{leaf_port}",
             "hub-eu:7422": f"127.0.0.1:{leaf_port}",
+            ":8222": ":-1",
             "/var/lib/nats": ".",
             "/etc/nats": str(self.folder),
             "$BUS_KV_LEAF_PASSWORD": '"CHANGE_ME"',
             "include ": "include ../",
             "-eu\n": f"-{region}\n",
         }
-        hub, leaf = free_ports(2)
-        return _local("hub.conf", changes | {":8222": f":{hub}"}), _local("leaf.conf", changes | {":8222": f":{leaf}"})
+        return _local("hub.conf", changes), _local("leaf.conf", changes)
 
     def _load(self, role: str, region: str) -> ConnectOptions:
         servers, path = self.regions[region], self.folder / f"{role}-{region}.toml"
