@@ -77,8 +77,8 @@ class NatsClient(Client):
         transport: Any = self._transport
         reader, self._writer = transport._io_reader, transport._io_writer
         with contextlib.suppress(RuntimeError):  # the server may have closed the socket already
-            # Otherwise the event loop buffers a write until it is idle.
-            self._writer.transport.set_write_buffer_limits(high=0)
+            # Otherwise the event loop buffers a write until it is idle. With 0, TLS takes an empty buffer for full.
+            self._writer.transport.set_write_buffer_limits(high=1)
         self.paused_after_ns = uptime_ns() + PAUSE_NS_MAX
         # Nothing is subscribed yet. So earlier input has only lines such as INFO, whose ends pass as lines too.
         reader.feed_data = partial(self._on_read, self._writer, on_connected(), reader.feed_data)

@@ -12,7 +12,8 @@ import bus_kv
 from bus_kv.errors import BusKVError
 from bus_kv.local.nats_program import server_version
 from bus_kv.runtime.nats_bus import NatsBus
-from tests.support.cluster import DEADLINE_S, until
+from tests.support.cluster import until
+from tests.support.command import DEADLINE_S
 from tests.support.regions import REGIONS, ShippedCluster
 
 SHORT_PROBATION = {"heartbeat_interval_s": 0.5, "heartbeat_misses_max": 60, "layout_wait_s": 60}

@@ -205,6 +205,19 @@ async def test_a_broken_handshake_is_repeated() -> None:
         await asyncio.wait([opening])
 
 
+@pytest.mark.parametrize("writes", [0, 1])
+async def test_an_idle_tls_connection_holds_no_write_back(tls: SecureNats, writes: int) -> None:
+    """Otherwise a request to JetStream would wait for the next message that happens to arrive."""
+    bus = NatsBus(tls.node)
+    await bus.open()
+    for _ in range(writes):
+        bus._client.write(b"PONG\r\n")
+    draining = asyncio.create_task(bus.written())
+    await asyncio.sleep(0)
+    assert draining.done()
+    await bus.close()
+
+
 async def test_closing_a_tls_connection_logs_nothing(tls: SecureNats, caplog: pytest.LogCaptureFixture) -> None:
     bus = NatsBus(tls.node)
     await bus.open()
