@@ -105,6 +105,7 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
         "auto_failover": True,
         "auto_balance": True,
         "read_lease": True,
+        "round_trip_ms": 0,
         "split_mb": 256,
         "split_load": 5000,
         "groups": 1,

@@ -121,6 +121,7 @@ async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_p
         await refusal(cluster, "receipt", "n2", "n3", shard=weak["shard"], version=weak["version"])
 
         await cluster.admin("config", keyspace="cache", min_copies=0)
+        await bus.ok("map")  # the node reads the new map, whose event may come later than the coordinator's reply
         await refusal(cluster, "get", "n2", "n3", keyspace="cache", key="k")
         assert (await bus.ok("health"))["warnings"] == []
 
