@@ -28,7 +28,7 @@ REFUSALS = {"OVERLOADED", "OUTCOME_UNKNOWN", "SHARD_UNAVAILABLE"}
 
 
 async def load(cluster: Cluster, verb: str, body: str, **settings: float) -> Report:
-    ask = partial(run_load, cluster.url, f"{cluster.root}.{verb}", body, timeout_s=15.0)
+    ask = partial(run_load, cluster.url, f"{cluster.root}.{verb}", body, timeout_s=DEADLINE_S)
     return await asyncio.to_thread(ask, **settings)
 
 
