@@ -94,6 +94,13 @@ CLUSTER_VIEWS = {
     },
 }
 """The views that describe the cluster, with the type of each column."""
+SANDBOX = {
+    "autoload_known_extensions": False,
+    "autoinstall_known_extensions": False,
+    "allow_community_extensions": False,
+    "python_enable_replacements": False,
+}
+"""Settings that keep a DuckDB instance from loading extensions and from reading Python variables."""
 
 Scalar: TypeAlias = bool | int | float | str | bytes | None
 Parameter: TypeAlias = Scalar | list[Scalar]

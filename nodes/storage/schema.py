@@ -277,14 +277,6 @@ def unexpired(mark: Mark) -> tuple[str, list[Any]]:
 
 # ---- DuckDB ----
 
-SANDBOX = {
-    "autoload_known_extensions": False,
-    "autoinstall_known_extensions": False,
-    "allow_community_extensions": False,
-    "python_enable_replacements": False,
-}
-"""Settings that keep an instance from loading extensions and from reading Python variables."""
-
 
 def scalar(db: DuckDBPyConnection, statement: str) -> Any:
     """Execute a statement and return its single value. For a write, that is the number of changed rows."""

@@ -23,7 +23,7 @@ from bus_kv.core.machine import RowsWanted
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable, SqlFailed, from_body
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
-from nodes.storage.sandbox.check import out_of_memory, too_large, too_slow
+from nodes.storage.sandbox.limits import out_of_memory, too_large, too_slow
 
 COMMAND = (sys.executable, "-P", "-m", "nodes.storage.sandbox.worker")
 ENVIRONMENT = {

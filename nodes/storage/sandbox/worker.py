@@ -6,7 +6,7 @@ a time. When the node exits, for whatever reason, the socket closes and the serv
 
 Three independent defences contain a query:
 
-1. sandbox/check.py accepts only one SELECT over the views, with known functions and bounded complexity.
+1. bus_kv/sql/check.py accepts only one SELECT over the views, with known functions and bounded complexity.
 2. The DuckDB instance has no file access, no extensions, and a locked configuration.
 3. The worker has only the rows that the node sends. The kernel limits its time (SIGALRM) and memory (RLIMIT_DATA).
 """
@@ -16,22 +16,18 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
-import re
 import resource
 import signal
 import socket
 import sys
 import time
 from collections.abc import Iterator
-from datetime import datetime
 from multiprocessing.connection import Connection
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import duckdb
 import pyarrow as pa
-import pyarrow.dataset
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Sql
@@ -39,25 +35,17 @@ from bus_kv.errors import BusKVError, SqlFailed, SqlRefused
 from bus_kv.knobs import SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS, Condition
-from nodes.storage.sandbox.check import check, out_of_memory
+from bus_kv.sql.check import check
+from bus_kv.sql.result import ERRORS, as_failure
+from bus_kv.sql.views import connect
+from nodes.storage.sandbox.limits import out_of_memory
 from nodes.storage.sandbox.pages import pages
-from nodes.storage.schema import COUNTED, SANDBOX
 
 COUNTED_SHARE = 0.75
 """Share of the memory given to DuckDB's own limit, which does not count all allocations."""
 KEPT_BYTES = 64 << 20
 """A worker that has grown by more than this exits after its query, to release the memory."""
-ARROW_TYPES = {
-    "BLOB": pa.binary(),
-    "BOOLEAN": pa.bool_(),
-    "BIGINT": pa.int64(),
-    "VARCHAR": pa.string(),
-    "TIMESTAMP": pa.timestamp("us"),
-    "DOUBLE": pa.float64(),
-    "VARCHAR[]": pa.list_(pa.string()),
-}
-COLUMNS = CLUSTER_VIEWS | DATA_VIEWS
-"""View -> column -> type."""
+VIEWS = DATA_VIEWS | CLUSTER_VIEWS
 
 
 def main(memory_mb: int) -> None:
@@ -86,23 +74,10 @@ def main(memory_mb: int) -> None:
 
 
 def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
-    db = duckdb.connect(
-        ":memory:",
-        config={
-            "threads": 1,
-            "async_threads": 0,
-            "memory_limit": f"{int(memory_mb * COUNTED_SHARE)}MB",
-            "temp_directory": "",
-            **SANDBOX,
-        },
-    )
-    for name, columns in COLUMNS.items():
-        db.register(f"{name}_rows", _View(node, name))
-        db.execute(f"CREATE VIEW {name} AS SELECT {', '.join(columns)} FROM {name}_rows")
-    db.execute("SET enable_external_access = false")
-    db.execute("SET lock_configuration = true")
+    memory_limit = f"{int(memory_mb * COUNTED_SHARE)}MB"
+    db = connect(VIEWS, node.read, threads=1, async_threads=0, memory_limit=memory_limit, temp_directory="")
     # Warm up, so that workers inherit everything that the first query initializes.
-    text, _ = check(db, "SELECT 1", [])
+    text, _ = check(db, "SELECT 1", [], VIEWS)
     assert [*pages(db, text, Sql(text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
     return db
 
@@ -136,7 +111,7 @@ def _data_bytes() -> int:
 def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> BusKVError | None:
     """Check and run a query, and send its pages. Return the error for the user, if any."""
     try:
-        text, views = check(db, sql.query, sql.parameters)
+        text, views = check(db, sql.query, sql.parameters, VIEWS)
         node.begin(views)
         for page in pages(db, text, sql):
             node.connection.send_bytes(encode_cbor({"page": page}))
@@ -144,11 +119,10 @@ def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> BusKVError | No
         return type(error)(error.message)  # a copy, because the traceback would keep DuckDB's result open
     except (duckdb.OutOfMemoryException, MemoryError):
         return out_of_memory()
-    except (duckdb.Error, pa.ArrowException, OSError) as error:  # Arrow wraps DuckDB's errors
+    except ERRORS as error:
         if "MemoryError" in str(error) or "Out of Memory" in str(error):
             return out_of_memory()
-        lines = [line.strip() for line in str(error).splitlines() if line.strip(" ^\t")]
-        return SqlFailed(lines[0] if lines else type(error).__name__)
+        return as_failure(error)
     return None
 
 
@@ -185,62 +159,6 @@ class _Node:
                 raise ValueError("a node has sent other columns: it runs another release")
             yield rows
             self.connection.send_bytes(request)
-
-
-class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
-    """A view that poses as an Arrow dataset, so that DuckDB pushes columns and filters down to it."""
-
-    def __init__(self, node: _Node, name: str) -> None:
-        self._node, self._name = node, name
-        types = {name: type for name, (type, _) in COUNTED.items()} | COLUMNS[name]
-        self._schema = pa.schema([(name, ARROW_TYPES[type]) for name, type in types.items()])
-
-    @property
-    def schema(self) -> Any:
-        return self._schema
-
-    def scanner(self, columns: list[str], filter: object = None) -> SimpleNamespace:
-        """Return the part of a scanner that DuckDB calls."""
-        schema = pa.schema([self._schema.field(name) for name in columns])
-        return SimpleNamespace(to_reader=lambda: pa.RecordBatchReader.from_batches(schema, self._rows(columns, filter)))
-
-    def _rows(self, columns: list[str], filter: object) -> Iterator[Any]:
-        """Yield the rows that pass the filter. The node may send more than these."""
-        text = "" if filter is None else str(filter)
-        wanted = {*columns, *re.findall(r"\w+", text)}
-        schema = pa.schema([column for column in self._schema if column.name in wanted])
-        for rows in self._node.read(self._name, schema, conditions(text, self._schema)):
-            chosen = rows if filter is None else rows.filter(filter)
-            yield from chosen.select(columns).to_batches()
-
-
-_STRING = r'"(?:[^"\\]|\\.)*"'
-_TERM = re.compile(rf"\((\w+) (==|!=|<=?|>=?) ({_STRING}|[-\w:. ]+)\)|is_valid\(\w+\)", re.DOTALL)
-
-
-def conditions(filter: str, schema: Any) -> list[Condition]:
-    """Extract the [column, comparison, constant] conditions that the text of an Arrow filter implies.
-
-    Unrecognized terms are omitted, which only makes the node send more rows.
-    """
-    if not re.fullmatch(r"(?:[(T)]| and )*", _TERM.sub("T", filter)):
-        return []
-    found = []
-    for column, comparison, text in _TERM.findall(filter):
-        with contextlib.suppress(KeyError, ValueError):
-            found.append((column, comparison, _constant(schema.field(column).type, text)))
-    return found
-
-
-def _constant(type: Any, text: str) -> int | str | bytes:
-    """Parse a constant of a filter. Raises ValueError."""
-    if type == pa.int64():
-        return int(text)
-    if type == pa.timestamp("us"):
-        return datetime.fromisoformat(text).isoformat()
-    if "\\" in text:
-        raise ValueError("it is escaped")
-    return bytes.fromhex(text[1:-1]) if type == pa.binary() else text[1:-1]
 
 
 if __name__ == "__main__":

@@ -28,9 +28,10 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Mark, mark_of
 from bus_kv.protocol.ranges import Ranges, is_part
+from bus_kv.protocol.sql import SANDBOX
 from bus_kv.runtime.files import sync_directory
 from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.schema import HISTORY, KV_COLUMNS, OPLOG_COPY, SAMPLE_HASH, SANDBOX, SCHEMA, quoted, scalar, within
+from nodes.storage.schema import HISTORY, KV_COLUMNS, OPLOG_COPY, SAMPLE_HASH, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 
 CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]

@@ -66,6 +66,16 @@ def failure_in(result: object) -> BusKVError:
 # ---- results ----
 
 
+def test_now_is_compared_in_utc_whatever_the_zone_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    state = State(tmp_path, sql_memory_mb=256)
+    try:
+        query = "SELECT TIMESTAMP '2026-01-01 12:00' = TIMESTAMPTZ '2026-01-01 12:00Z' AS is_same"
+        assert result_of(state.do(sql_effect(query))) == [["is_same"], [[True]]]
+    finally:
+        state.store.close()
+
+
 @pytest.mark.parametrize(
     ("query", "columns", "rows"),
     [

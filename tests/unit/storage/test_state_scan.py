@@ -10,7 +10,7 @@ import pytest
 
 from bus_kv.core.disk import ShardBounds
 from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
-from nodes.storage.sandbox.worker import conditions
+from bus_kv.sql.views import conditions
 from nodes.storage.state import views as state_scan
 from nodes.storage.state.views import Scans
 from tests.support.state import S1, State, Writer, puts, scan_of, tokens

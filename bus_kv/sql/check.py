@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from bus_kv.core.disk import Sql
 from bus_kv.errors import SqlFailed, SqlRefused
-from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS, Parameters
+from bus_kv.protocol.sql import Parameters
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -25,8 +24,6 @@ if TYPE_CHECKING:
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
-
-VIEWS = (*DATA_VIEWS, *CLUSTER_VIEWS)
 
 TEXT_CHARS_MAX = 65_536
 BRACKETS_MAX = 500
@@ -119,20 +116,10 @@ def too_complex() -> SqlRefused:
     return SqlRefused("the query is too complex: use fewer joins, CTEs, aliases of aliases, nesting")
 
 
-def too_slow(sql: Sql) -> SqlFailed:
-    return SqlFailed(f"the query took longer than {sql.timeout_ms} ms: read less, by shard, key or seq")
-
-
-def too_large(limit: str) -> SqlFailed:
-    return SqlFailed(f"the result is larger than {limit}: add LIMIT or aggregate")
-
-
-def out_of_memory() -> SqlFailed:
-    return SqlFailed("the query needs more memory than the node has for it: read fewer rows")
-
-
-def check(cursor: DuckDBPyConnection, query: str, parameters: Parameters) -> tuple[str, list[str]]:
-    """Return the query's single statement without trailing semicolons, and the views that it names.
+def check(
+    cursor: DuckDBPyConnection, query: str, parameters: Parameters, views: Collection[str]
+) -> tuple[str, list[str]]:
+    """Return the query's single statement without trailing semicolons, and those of the views that it names.
 
     Raises SqlRefused if it may not run, and SqlFailed if it does not parse.
     """
@@ -150,7 +137,7 @@ def check(cursor: DuckDBPyConnection, query: str, parameters: Parameters) -> tup
     statements = _statements(cursor, text)
     if len(statements) > 1:
         raise SqlRefused("several statements at once: send them one by one")
-    tree = _Check()
+    tree = _Check(views)
     tree.visit(statements[0])
     _check_parameters(tree.parameters, parameters)
     return f"EXPLAIN {text}" if explained else text, sorted(tree.views)
@@ -221,7 +208,8 @@ class _Check:
     A reference to a CTE or alias weighs as much as its definition, because the planner copies the definition.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, allowed: Collection[str]) -> None:
+        self._allowed = allowed
         self.views: set[str] = set()
         self.parameters: set[str] = set()
         self._depth = 0
@@ -338,9 +326,9 @@ class _Check:
     def _base_table(self, node: _TreeNode) -> _Size:
         name = _plain_name(node, "table_name")
         known = self._ctes.get(name)
-        if known is None and name not in VIEWS:
-            raise SqlRefused(f"no relation {node['table_name']!r} to read: query {', '.join(VIEWS)}")
-        if name in VIEWS:
+        if known is None and name not in self._allowed:
+            raise SqlRefused(f"no relation {node['table_name']!r} to read: query {', '.join(self._allowed)}")
+        if name in self._allowed:
             self.views.add(name)
         size = known or _Size(0, RELATION_COLUMNS)
         return self._children(node, size.weight + RELATION_WEIGHT, size.columns)
@@ -349,7 +337,7 @@ class _Check:
         function = node["function"]
         name = _plain_name(function, "function_name")
         if name not in TABLE_FUNCTIONS:
-            raise SqlRefused(f"table function {name!r} is not allowed: query {', '.join(VIEWS)}")
+            raise SqlRefused(f"table function {name!r} is not allowed: query {', '.join(self._allowed)}")
         rest = {k: v for k, v in node.items() if k not in ("function", "type")}
         return self._sum([rest, function.get("arguments"), function.get("children")], RELATION_WEIGHT, RELATION_COLUMNS)
 
