@@ -31,6 +31,7 @@ from bus_kv.tools.cli.bench import (
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
+from tests.bench.backup_sql import measure_backup_sql
 from tests.bench.compression import measure_compression
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
@@ -64,6 +65,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "copy": (measure_copy, _PUT),
     "sql": (measure_sql, _PUT),
     "backup": (measure_backup, _PUT),
+    "backup-sql": (measure_backup_sql, _PUT),
     "size": (measure_size, _PUT),
     "failover": (measure_failovers, _PUT),
     "compression": (measure_compression, _PUT),
@@ -114,6 +116,7 @@ async def experiment(
     - copy (Linux): a replica with all keys is copied to a spare node, alone and then beside writers.
     - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
     - backup: a backup and a restore of all keys, and write latency before them, meanwhile, and during cuts.
+    - backup-sql: queries over backups of JSON orders and on the nodes, and the cost of --details and --history.
     - size (Linux): a node with --keys keys against one with --small-keys. It shows the CPU time per call, disk, memory,
       and the time from kill -9 until the node answers again.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without

@@ -80,9 +80,9 @@ class _Side:
 async def measure_compression(plan: Experiment, setup: Setup) -> Rows:
     """Compare routes with s2_fast and without compression, for puts and for the copy of a replica."""
     rng, keys = random.Random(1), plan.data().keys
-    orders = [(key, _order(rng)) for key in keys]
-    noise = [(key, rng.randbytes(len(order))) for key, order in orders]
-    json_name = f"JSON of {sum(len(order) for _, order in orders) // len(orders)} bytes"
+    orders = [(key, order(rng)) for key in keys]
+    noise = [(key, rng.randbytes(len(text))) for key, text in orders]
+    json_name = f"JSON of {sum(len(text) for _, text in orders) // len(orders)} bytes"
     loads = [(json_name, orders, plan.callers), (json_name, orders, 1), ("random bytes", noise, plan.callers)]
     rows: Rows = []
     async with _side(setup.folder / MODES[0], MODES[0]) as on, _side(setup.folder / MODES[1], MODES[1]) as off:
@@ -152,7 +152,7 @@ def _compare(what: str, rounds: Sequence[Sequence[Figures]]) -> Rows:
     ]
 
 
-def _order(rng: random.Random) -> bytes:
+def order(rng: random.Random) -> bytes:
     """Return the JSON of an order in a shop. Its ids, numbers and times are new each time."""
 
     def id() -> str:

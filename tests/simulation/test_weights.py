@@ -116,6 +116,18 @@ def test_the_weight_follows_the_traffic_and_nobody_is_suspected_when_it_ends() -
     assert plain.suspicions == []
 
 
+def test_backups_relay_nothing_between_regions() -> None:
+    """A get at ONE would leave its region."""
+    plain = Plain()
+    plain.cluster.order(plain.cluster.coordinators[0], "config", round_trip_ms=80)
+    backups = [machine_of(node) for node in plain.cluster.nodes if node is not plain.primary]
+    plain.send(300)
+    plain.send(250, every_ms=0.4)
+    before = sum([backup.endpoints["put"].requests for backup in backups])
+    plain.send(100, every_ms=0.4)
+    assert sum([backup.endpoints["put"].requests for backup in backups]) > before
+
+
 def test_backups_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
     plain = Plain()
     primary, backups = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]

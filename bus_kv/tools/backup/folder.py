@@ -8,13 +8,15 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 import pyarrow as pa
@@ -28,6 +30,10 @@ LAYOUT = 1
 """The version of the files. It is independent of the cluster's format: every later release reads these backups."""
 _ID = re.compile(r"(\d{8}T\d{6}\.\d{3}Z)-([0-9a-f]{16})\Z")
 CACHED_MAX = 1000
+READ_AHEAD = 8
+"""Files that are fetched at a time. An object store takes tens of milliseconds for each."""
+DETAILS = ("operation", "outcome", "request_id", "txn_id", "trace_id")
+"""The columns that only SQL reads. `operation` is `op` of the view `oplog`. The others need `backup --details`."""
 _TIME = pa.timestamp("ms", "UTC")
 _SCHEMA = pa.schema(
     [
@@ -39,8 +45,11 @@ _SCHEMA = pa.schema(
         ("seq", pa.int64()),
         ("expires_at", _TIME),
         ("time", _TIME),
+        *[(name, pa.string()) for name in DETAILS],
     ]
 )
+_Item = TypeVar("_Item")
+_Read = TypeVar("_Read")
 
 
 class BackupError(Exception):
@@ -72,6 +81,8 @@ class DataFile:
     bytes: Count
     rows: Count
     sha256: str
+    changes: Count = 0
+    """The rows with a `time`. The view `oplog` skips the files of an export, and of refreshes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +115,8 @@ class Saved:
     history_s: int | None = None
     default_ttl_ms: int | None = None
     quota_bytes: int | None = None
+    history: list[DataFile] = field(default_factory=list)
+    """Of a full backup: the changes between `Manifest.follows` and its export. A restore does not need them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,23 +125,33 @@ class Manifest:
     time_ms: TimeMs
     release: str
     keyspaces: dict[Id, Saved]
+    follows: str | None = None
+    """The backup at whose cut the changes of this one begin. None for the first one in a folder."""
+    gaps: dict[Id, str] = field(default_factory=dict)
+    """The keyspaces that may lack some of the changes since then, each with the reason."""
     layout: int = LAYOUT
 
     @property
     def files(self) -> list[DataFile]:
-        return [file for saved in self.keyspaces.values() for file in saved.files]
+        return [file for saved in self.keyspaces.values() for file in saved.history + saved.files]
 
 
 def table_of_records(keyspace: str, records: Any) -> Any:
     """Return the rows of a file for a table of an export."""
-    count = records.num_rows
-    added = {"keyspace": pa.repeat(keyspace, count), "op": pa.repeat("put", count), "time": pa.nulls(count, _TIME)}
-    return pa.table([added[name] if name in added else records[name] for name in _SCHEMA.names], schema=_SCHEMA)
+    added = {"keyspace": pa.repeat(keyspace, records.num_rows), "op": pa.repeat("put", records.num_rows)}
+    return _completed({name: records[name] for name in records.column_names} | added, records.num_rows)
 
 
-def table_of_changes(keyspace: str, rows: Sequence[BackupRow]) -> Any:
-    columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
-    return pa.table(columns, schema=_SCHEMA) if rows else _SCHEMA.empty_table()
+def table_of_changes(keyspace: str, rows: Sequence[BackupRow], **details: Sequence[str | None]) -> Any:
+    """Return the rows of a file. The keywords are columns of DETAILS."""
+    columns = dict(zip(BackupRow._fields, zip(*rows, strict=True), strict=False))
+    return _completed({"keyspace": [keyspace] * len(rows), **columns, **details}, len(rows))
+
+
+def _completed(columns: dict[str, Any], count: int) -> Any:
+    return pa.table(
+        [columns[c.name] if c.name in columns else pa.nulls(count, c.type) for c in _SCHEMA], schema=_SCHEMA
+    )
 
 
 def rows_of(table: Any) -> list[BackupRow]:
@@ -205,6 +228,21 @@ class Folder:
             self._manifests[id] = self._read_manifest(id)
         return self._manifests[id]
 
+    def preload(self, ids: Iterable[str]) -> None:
+        """Read these manifests concurrently. `manifest` reports one that is damaged, if it is needed."""
+
+        def load(id: str) -> None:
+            with suppress(Damaged):
+                self.manifest(id)
+
+        for _ in _ahead(load, ids):
+            pass
+
+    def is_pruned(self, id: str) -> bool:
+        """Return whether `--keep` may have deleted this backup. It leaves a full one of some keyspace as the oldest."""
+        oldest = self.require_ids()[0]
+        return id < oldest and not all(saved.previous for saved in self.manifest(oldest).keyspaces.values())
+
     def _read_manifest(self, id: str) -> Manifest:
         path = f"backups/{id}.json"
         try:
@@ -233,10 +271,11 @@ class Folder:
     def write_tables(self, path: str, tables: Sequence[Any]) -> DataFile:
         """Write results of `table_of_records` and `table_of_changes` into one file."""
         rows, sink = pa.concat_tables(tables), pa.BufferOutputStream()
-        pyarrow.parquet.write_table(rows, sink, compression="zstd", use_dictionary=["keyspace", "op", "epoch"])
+        repeating = ["keyspace", "op", "epoch", "operation", "outcome"]
+        pyarrow.parquet.write_table(rows, sink, compression="zstd", use_dictionary=repeating)
         data = sink.getvalue()
         self._write(path, data)
-        return DataFile(path, data.size, len(rows), sha256(data).hexdigest())
+        return DataFile(path, data.size, len(rows), sha256(data).hexdigest(), len(rows) - rows["time"].null_count)
 
     def sizes(self) -> dict[str, int]:
         """Return the size of every data file, by its path in a manifest."""
@@ -253,12 +292,12 @@ class Folder:
             return data
         raise Damaged(f"{self.name}/{file.path} is damaged: {problem}")
 
-    def read_table(self, file: DataFile) -> Any:
-        """Return an Arrow table with the columns of `BackupRow`."""
-        data = self.read_checked(file)
-        with self._failing(f"decode {file.path}"):
-            table = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(use_threads=False)
-            return table.select(BackupRow._fields)
+    def read_tables(self, files: Sequence[DataFile], columns: Sequence[str] = BackupRow._fields) -> Iterator[Any]:
+        """Yield an Arrow table for each file, after its checksum is checked."""
+        for file, data in zip(files, _ahead(self.read_checked, files), strict=True):
+            with self._failing(f"decode {file.path}"):
+                table = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(columns, use_threads=False)
+            yield table
 
     # ---- deletion ----
 
@@ -333,6 +372,20 @@ class Folder:
                 reason = re.sub(r"(?<=://).*@|\?\S*=[^\s']*", "", reason)
                 advice = "check the bucket, and AWS_ACCESS_KEY_ID, AWS_REGION and AWS_ENDPOINT_URL"
             raise BackupError(f"{self.name}: cannot {action}: {reason}: {advice}") from None
+
+
+def _ahead(read: Callable[[_Item], _Read], items: Iterable[_Item]) -> Iterator[_Read]:
+    """Like `map`, with up to READ_AHEAD calls in threads."""
+    pool, pending = ThreadPoolExecutor(READ_AHEAD), deque[Future[_Read]]()
+    try:
+        for item in items:
+            pending.append(pool.submit(read, item))
+            if len(pending) == READ_AHEAD:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
 
 
 def _checksum(fields: dict[str, object]) -> str:

@@ -19,11 +19,15 @@ class Verified(NamedTuple):
     """The newest backup that can be restored."""
 
 
-def chains(folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()) -> dict[str, list[DataFile]]:
-    """Return the files of these keyspaces (default: all) back to their full backups, newest first."""
+def require_keyspaces(manifest: Manifest, keyspaces: Collection[str]) -> None:
     if unknown := [name for name in keyspaces if name not in manifest.keyspaces]:
         known = ", ".join(manifest.keyspaces)
         raise BackupError(f"backup {manifest.id} has no keyspace {unknown[0]!r}, only {known}")
+
+
+def chains(folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()) -> dict[str, list[DataFile]]:
+    """Return the files of these keyspaces (default: all) back to their full backups, newest first."""
+    require_keyspaces(manifest, keyspaces)
     files: dict[str, list[DataFile]] = {}
     for name in keyspaces or manifest.keyspaces:
         id, saved = manifest.id, manifest.keyspaces[name]
@@ -37,7 +41,7 @@ def chains(folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()) 
     return files
 
 
-def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
+def state(folder: Folder, chain: list[DataFile], has_values: bool = True) -> Iterator[Any]:
     """Yield, for each file of a chain, an Arrow table with its rows that are the current value of their key.
 
     The rows are read from the newest to the oldest, so the first row of a key decides. The export of a full backup
@@ -46,10 +50,12 @@ def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
     """
     later: dict[bytes, tuple[int, int]] = {}
     refreshed: dict[tuple[bytes, int, int], int] = {}
-    for file in chain:
-        rows = folder.read_table(file)
+    wanted = [name for name in BackupRow._fields if has_values or name != "value"]
+    for file, rows in zip(chain, folder.read_tables(chain, wanted), strict=True):
+        if not has_values:
+            rows = rows.add_column(1, "value", pa.nulls(len(rows), pa.binary()))
         is_refresh = pc.equal(rows["op"], "refresh")
-        for row in rows_of(rows.filter(is_refresh).select(BackupRow._fields)):
+        for row in rows_of(rows.filter(is_refresh)):
             version = row.key, row.epoch, row.seq
             refreshed[version] = max(row.expires_at or 0, refreshed.get(version, 0))
         rows = rows.filter(pc.invert(is_refresh))
@@ -65,7 +71,8 @@ def state(folder: Folder, chain: list[DataFile]) -> Iterator[Any]:
                 raise Damaged(f"{folder.name}/{file.path}: versions of {key!r} do not rise")
             later[key] = epoch, seq
         if later and records.num_rows:
-            records = records.filter(pc.invert(pc.is_in(records["key"], pa.array([*later], pa.binary()))))
+            # Arrow's is_in would hash all changed keys again for each file.
+            records = records.filter(pa.array([key not in later for key in records["key"].to_pylist()], pa.bool_()))
         yield _extended(pa.concat_tables([records, changes.take(pa.array(current[::-1], pa.int64()))]), refreshed)
 
 
@@ -88,7 +95,7 @@ def verify(folder: Folder, ids: Collection[str], advance: Callable[[int, int], N
     problems: dict[str, None] = {}
     manifests: dict[str, Manifest] = {}
     unread = sorted(ids)
-    seen = {*unread}
+    seen, first = {*unread}, unread[0]
     while unread:
         try:
             manifest = folder.manifest(unread.pop())
@@ -96,7 +103,11 @@ def verify(folder: Folder, ids: Collection[str], advance: Callable[[int, int], N
             problems[str(error)] = None
             continue
         manifests[manifest.id] = manifest
-        needed = {saved.previous for saved in manifest.keyspaces.values() if saved.previous} - seen
+        # The chains of two keyspaces may end at different times. --keep then leaves old backups without their start.
+        needed = {saved.previous for saved in manifest.keyspaces.values() if saved.previous}
+        if manifest.follows and manifest.follows > first:
+            needed.add(manifest.follows)
+        needed = {id for id in needed - seen if not folder.is_pruned(id)}
         unread, seen = [*unread, *needed], seen | needed
 
     files = {file: None for manifest in manifests.values() for file in manifest.files}

@@ -8,8 +8,9 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from itertools import count
+from typing import Any, Literal
 
 import bus_kv
 from bus_kv.client.client import Client
@@ -21,9 +22,10 @@ from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.ranges import keyspace_in, position_of
-from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
+from bus_kv.protocol.watch import BEGINNING, Cursor, cut, joined, point_at
 from bus_kv.tools.backup.export import export, keep_cut, refresh_scans, refreshed
 from bus_kv.tools.backup.folder import (
+    DETAILS,
     BackupError,
     BackupRow,
     Chain,
@@ -46,38 +48,58 @@ PURGE_CUTS_MAX = 3
 CUT_PATIENCE_S, REPORT_S = 60.0, 10.0
 NEW_CUTS_MAX, NEW_CUT_PAUSE_S = 150, 5.0
 """Cuts that a failover, a move or a restart may spoil. The pauses between them add up to ten minutes."""
+CHECK_CUT_POLLS = 50
 AHEAD_MS_MAX = 60_000
 """A backup is dated at most this far ahead of the local clock, because all later ones get later dates."""
+REPLACED = "it was replaced, or deleted and created again"
 
 
 @dataclass(slots=True)
-class _KeyspaceProgress:
-    """The progress of one keyspace."""
+class _Files:
+    """A sequence of files, with the Arrow tables for the next one and their totals."""
 
     keyspace: str
-    cursor: str
-    """The cut up to which the changes are read. A full backup begins at a cut before its scan."""
-    continues: Saved | None
-    recovered: int
-    """The epoch of the cluster's last forced recovery when the stream began."""
-    is_scanned: bool = False
-    purge_cuts: int = 0
-    wants_cut: bool = False
-    """Whether a purge after `cursor` may have removed changes before they were read."""
+    written: list[DataFile] = field(default_factory=list)
     tables: list[Any] = field(default_factory=list)
     rows: int = 0
     size: int = 0
-    """The Arrow tables for the next file, and their totals."""
-    files: list[DataFile] = field(default_factory=list)
-    refreshes: list[DataFile] = field(default_factory=list)
-    """They follow `files` in the manifest."""
+
+
+class _KeyspaceProgress:
+    """The progress of one keyspace."""
+
+    def __init__(self, keyspace: str, cursor: str, recovered: int) -> None:
+        self.keyspace = keyspace
+        self.cursor = cursor
+        """The cut up to which the changes are read. A full backup begins at a cut before its scan."""
+        self.continues: Saved | None = None
+        self.recovered = recovered
+        """The epoch of the cluster's last forced recovery when the stream began."""
+        self.is_scanned = False
+        self.purge_cuts = 0
+        self.wants_cut = False
+        """Whether a purge after `cursor` may have removed changes before they were read."""
+        self.history, self.state, self.refreshes = _Files(keyspace), _Files(keyspace), _Files(keyspace)
+        self.gap: str | None = None
 
 
 class Backup:
-    """One run: `plan`, then `take`. Both raise BackupError and BusKVError. `note` receives lines for the operator."""
+    """One run: `plan`, then `take`. Both raise BackupError and BusKVError.
 
-    def __init__(self, db: Client, folder: Folder, note: Callable[[str], None]) -> None:
+    `note` receives lines for the operator. `details` and `history` are the options of `bus-kv backup`.
+    """
+
+    def __init__(
+        self,
+        db: Client,
+        folder: Folder,
+        note: Callable[[str], None],
+        *,
+        details: bool = False,
+        history: Literal["new", "all", "none"] = "new",
+    ) -> None:
         self._db, self._folder, self._note = db, folder, note
+        self._details, self._history = details, history
         self._advance: Callable[[int], None] = lambda _rows: None
         self._run = secrets.token_hex(8)
         self._file_count = self._row_count = self._new_cuts = 0
@@ -119,8 +141,14 @@ class Backup:
         id = backup_id(time_ms, self._run)
         keyspaces = {name: self._saved(id, self._streams[name]) for name in sorted(self._streams)}
         manifest = Manifest(id, time_ms, bus_kv.__version__, keyspaces)
+        if self._previous is not None:  # the history of a folder begins wherever its first backup finds it
+            gaps = {name: "it was deleted" for name in self._previous.keyspaces if name not in keyspaces}
+            gaps |= {name: stream.gap for name, stream in self._streams.items() if stream.gap}
+            manifest = replace(manifest, follows=self._previous.id, gaps=gaps)
         # The files stay if this fails, because the manifest may have been stored all the same.
         await asyncio.to_thread(self._folder.commit, manifest)
+        for name, reason in manifest.gaps.items():
+            self._note(f"SQL over these backups may lack some changes of keyspace {name}: {reason}")
         completed = [(name, Cursor.decode(saved.cursor).identity, time_ms) for name, saved in keyspaces.items()]
         try:
             async with asyncio.timeout(REPORT_S):
@@ -156,8 +184,7 @@ class Backup:
         for name in self._streams.keys() - names:
             await self._discard(name)
         for name in names:
-            stream = _KeyspaceProgress(name, existing[name].cursor, None, self._cut.recovered)
-            self._streams.setdefault(name, stream)
+            self._streams.setdefault(name, _KeyspaceProgress(name, existing[name].cursor, self._cut.recovered))
 
     async def _read_all(self) -> bool:
         """Do the scans that are due, or else read the changes up to the cut (B3). Return False for a new cut."""
@@ -167,8 +194,12 @@ class Backup:
             return False
         for stream in unscanned or streams:
             try:
-                await (self._scan(stream) if unscanned else self._read_changes(stream))
-                await self._write(stream)
+                if unscanned:
+                    await self._read_history(stream)
+                    await self._scan(stream)
+                else:
+                    await self._read_changes(stream)
+                await self._write(stream.state)
             except (CursorTooOld, KeyspaceUnknown) as error:
                 name = stream.keyspace
                 reason = "it was deleted" if isinstance(error, KeyspaceUnknown) else error.message
@@ -183,10 +214,27 @@ class Backup:
                 await self._discard(name)
         return not unscanned and len(self._streams) == len(streams) and not any(s.wants_cut for s in streams)
 
+    async def _read_history(self, stream: _KeyspaceProgress) -> None:
+        """Read the changes between the last backup and the cut at which a full one begins, or note why not (B9)."""
+        name, end, previous = stream.keyspace, Cursor.decode(stream.cursor), self._previous
+        if self._history == "none" or not (previous or self._history == "all"):
+            stream.gap = "the backup had --history none"
+            return
+        since, stream.gap = _resumed(previous.keyspaces.get(name) if previous else None, end)
+        while True:
+            try:
+                await self._copy_changes(stream.history, since, end)
+                break
+            except CursorTooOld as error:
+                if "cursor" not in error.detail:  # the cut itself is void
+                    raise
+                since, stream.gap = error.cursor, stream.gap or error.message.rpartition(": ")[0].partition("; ")[0]
+        await self._write(stream.history)
+
     async def _scan(self, stream: _KeyspaceProgress) -> None:
         async with aclosing(export(self._db, stream.keyspace, Cursor.decode(stream.cursor))) as tables:
             async for records in tables:
-                await self._add(stream, table_of_records(stream.keyspace, records))
+                await self._add(stream.state, table_of_records(stream.keyspace, records))
         stream.is_scanned = True
 
     async def _read_refreshes(self, streams: list[_KeyspaceProgress]) -> bool:
@@ -196,7 +244,8 @@ class Backup:
         keeping = asyncio.create_task(keep_cut(self._db, [scan for own in scans.values() for scan in own]))
         try:
             for stream in streams:
-                name, own = stream.keyspace, _KeyspaceProgress(stream.keyspace, "", None, 0, files=stream.refreshes)
+                name, own = stream.keyspace, stream.refreshes
+                own.tables, own.rows, own.size = [], 0, 0  # those of a void cut
                 async for items in refreshed(self._db, scans[name]):
                     rows = [
                         BackupRow(item["key"], None, "refresh", *as_version(item["version"]), item["expires_at"], None)
@@ -218,65 +267,91 @@ class Backup:
 
     async def _read_changes(self, stream: _KeyspaceProgress) -> None:
         name, text = stream.keyspace, self._cut.keyspaces[stream.keyspace].cursor
-        end = Cursor.decode(text)
-        policy = keyspace_in(end.prefix)[1]
         if stream.is_scanned and stream.recovered != self._cut.recovered:
             raise CursorTooOld("a forced recovery may have lost values that were read")
-
-        def is_inside(change: Change) -> bool:
-            point = point_at(end.segments, end.prefix + position_of(policy, change.key))
-            return change.version <= (point or BEGINNING)[:2]
-
-        watch = self._db.watch(keyspace=name, since=stream.cursor)
-        async for changes in _changes_until(watch, end):
-            inside = filter(is_inside, changes)
-            rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
-            await self._add(stream, table_of_changes(name, rows))
-        purges = await self._purges_after(name, text) if watch.cursor != stream.cursor else []
+        reached = await self._copy_changes(stream.state, stream.cursor, Cursor.decode(text))
+        purges = await self._purges_after(name, text) if reached != stream.cursor else []
         stream.cursor, stream.wants_cut = text, bool(purges) and stream.purge_cuts < PURGE_CUTS_MAX
         stream.purge_cuts += stream.wants_cut
         if purges and not stream.wants_cut:
             keys = len({row.key for row in purges})
             self._note(f"the backup of keyspace {name} omits the keys that were purged after its cut: {keys:,}")
-            await self._add(stream, table_of_changes(name, purges))
+            await self._add(stream.state, table_of_changes(name, purges))
+
+    async def _copy_changes(self, files: _Files, since: str, end: Cursor) -> str | None:
+        """Add the changes between a cursor and a cut. Return the cursor of the watch, which may be past the cut."""
+        name, policy = files.keyspace, keyspace_in(end.prefix)[1]
+
+        def is_inside(change: Change) -> bool:
+            point = point_at(end.segments, end.prefix + position_of(policy, change.key))
+            return change.version <= (point or BEGINNING)[:2]
+
+        watch = self._db.watch(keyspace=name, since=since, details=self._details)
+        async for changes in self._changes_until(name, watch, end):
+            inside = [*filter(is_inside, changes)]
+            rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
+            if self._details:
+                known = [c.details or {} for c in inside]
+                details = {c: [own.get("op" if c == "operation" else c) for own in known] for c in DETAILS}
+            else:
+                details = {"operation": ["purge" if c.purged else c.op for c in inside]}
+            await self._add(files, table_of_changes(name, rows, **details))
+        return watch.cursor
+
+    async def _changes_until(self, keyspace: str, watch: Watch, end: Cursor) -> AsyncIterator[list[Change]]:
+        """Yield pages of changes until the watch has passed `end` in every range. Raises BusKVError."""
+        watch.page_size, pause_s = SCAN_LIMIT_MAX, 0.0
+        for poll in count(1):
+            if _has_reached(Cursor.decode(watch.cursor or ""), end):
+                return
+            # A watch never passes the cut in a range that has lost its shard since, and may not fail there.
+            if poll % CHECK_CUT_POLLS == 0 and not _has_reached(await self._now(keyspace), end):
+                raise CursorTooOld("one of its shards was deleted")
+            await asyncio.sleep(pause_s)
+            changes = await watch.fetch(0)
+            yield changes
+            # A replica may learn of the last commits only with the next keepalive.
+            pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
+
+    async def _now(self, keyspace: str) -> Cursor:
+        return Cursor.decode((await self._db.watch(keyspace=keyspace)).cursor or "")
 
     async def _purges_after(self, keyspace: str, cursor: str) -> list[BackupRow]:
         """Return the purges between a cut and now. Only they can have removed a change that was not read yet (E4)."""
         # The first poll fails if a forced recovery has lost a part of the cut meanwhile.
         watch = await self._db.watch(keyspace=keyspace, since=cursor, keys_only=True)
-        now = await self._db.watch(keyspace=keyspace)
         return [
             BackupRow(c.key, None, "purge", *c.version, None, c.time_ms)
-            async for changes in _changes_until(watch, Cursor.decode(now.cursor or ""))
+            async for changes in self._changes_until(keyspace, watch, await self._now(keyspace))
             for c in changes
             if c.purged
         ]
 
-    async def _add(self, stream: _KeyspaceProgress, table: Any) -> None:
+    async def _add(self, files: _Files, table: Any) -> None:
         if not table.num_rows:
             return
-        stream.tables.append(table)
-        stream.rows += table.num_rows
-        stream.size += table.nbytes
+        files.tables.append(table)
+        files.rows += table.num_rows
+        files.size += table.nbytes
         self._row_count += table.num_rows
         self._advance(self._row_count)
-        if stream.size >= FILE_BYTES or stream.rows >= FILE_ROWS:
-            await self._write(stream)
+        if files.size >= FILE_BYTES or files.rows >= FILE_ROWS:
+            await self._write(files)
 
-    async def _write(self, stream: _KeyspaceProgress) -> None:
-        tables, stream.tables, stream.rows, stream.size = stream.tables, [], 0, 0
+    async def _write(self, files: _Files) -> None:
+        tables, files.tables, files.rows, files.size = files.tables, [], 0, 0
         if tables:
             self._file_count += 1
-            path = f"data/{self._run}/{stream.keyspace}-{self._file_count:06}.parquet"
-            stream.files.append(await asyncio.to_thread(self._folder.write_tables, path, tables))
+            path = f"data/{self._run}/{files.keyspace}-{self._file_count:06}.parquet"
+            files.written.append(await asyncio.to_thread(self._folder.write_tables, path, tables))
 
     async def _discard(self, keyspace: str) -> None:
         stream = self._streams.pop(keyspace)
-        for file in stream.files + stream.refreshes:
+        for file in stream.history.written + stream.state.written + stream.refreshes.written:
             await asyncio.to_thread(self._folder.delete_file, file.path)
 
     def _saved(self, id: str, stream: _KeyspaceProgress) -> Saved:
-        at_cut, files = self._cut.keyspaces[stream.keyspace], stream.files + stream.refreshes
+        at_cut, files = self._cut.keyspaces[stream.keyspace], stream.state.written + stream.refreshes.written
         size = sum(file.bytes for file in files)
         previous, base, chain = None, id, Chain(1, size, 0)
         if stream.continues and self._previous:
@@ -293,25 +368,25 @@ class Backup:
             previous=previous,
             base=base,
             chain=chain,
+            history=stream.history.written,
             **limits_of(at_cut),
         )
 
 
-async def _changes_until(watch: Watch, end: Cursor) -> AsyncIterator[list[Change]]:
-    """Yield pages of changes until the watch has passed `end` in every range. Raises BusKVError."""
-    watch.page_size, pause_s = SCAN_LIMIT_MAX, 0.0
-    while not _has_reached(Cursor.decode(watch.cursor or ""), end):
-        await asyncio.sleep(pause_s)
-        changes = await watch.fetch(0)
-        yield changes
-        # A replica may learn of the last commits only with the next keepalive.
-        pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
+def _resumed(saved: Saved | None, end: Cursor) -> tuple[str, str | None]:
+    """Return the cursor at which the changes after a backup begin, and why those that it skips are gone."""
+    beginning = replace(end, segments=[segment._replace(point=BEGINNING) for segment in end.segments])
+    since = Cursor.decode(saved.cursor) if saved else beginning
+    if (since.prefix, since.identity) != (end.prefix, end.identity):
+        return beginning.encode(), REPLACED
+    kept = since.replaced([segment for segment in end.segments if segment.point == BEGINNING])
+    return kept.encode(), None if joined(kept.segments) == joined(since.segments) else "one of its shards was deleted"
 
 
 def _has_reached(cursor: Cursor, end: Cursor) -> bool:
     """Return whether a watch has delivered everything up to a cut. Raises CursorTooOld."""
     if (cursor.prefix, cursor.identity) != (end.prefix, end.identity):
-        raise CursorTooOld("it was replaced, or deleted and created again")
+        raise CursorTooOld(REPLACED)
     for segment in cut(cursor.segments, [segment.start for segment in end.segments]):
         own, wanted = segment.point or BEGINNING, point_at(end.segments, segment.start) or BEGINNING
         if wanted == BEGINNING != own:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -24,6 +26,7 @@ from bus_kv.tools.cli.progress import counting_bar
 
 if TYPE_CHECKING:
     from bus_kv.tools.backup.folder import Folder, Manifest
+    from bus_kv.tools.backup.take import Backup
 
 RETRY_S = 60.0
 """With --every, a failed backup is repeated after this time at the latest."""
@@ -40,26 +43,31 @@ At = Annotated[
 ]
 
 
+class History(StrEnum):
+    NEW = "new"
+    ALL = "all"
+    NONE = "none"
+
+
 def _duration(help: str) -> Any:
     return typer.Option(parser=duration_ms, metavar="DURATION", help=help)
 
 
 @contextmanager
-def opened(location: str) -> Iterator[Folder]:
+def opened(location: str, remedy: str = "choose an intact backup with --at") -> Iterator[Folder]:
     """Open a folder of backups, and report its errors like those of other files."""
     from bus_kv.tools.backup.folder import BackupError, Damaged, Folder
 
     try:
         yield Folder(location)
     except Damaged as error:
-        advice = "see `bus-kv backup verify`, and choose an intact backup with --at"
-        raise CommandFailed("DAMAGED", f"{error}: {advice}") from None
+        raise CommandFailed("DAMAGED", f"{error}: see `bus-kv backup verify`, and {remedy}") from None
     except BackupError as error:
         raise CommandFailed("FILE", str(error)) from None
 
 
-def moment(text: str | None) -> str | int | None:
-    """Convert --at to a backup's id, or to milliseconds since the Unix epoch."""
+def moment(text: str | None, option: str = "--at") -> str | int | None:
+    """Convert the value of an option like --at to a backup's id, or to milliseconds since the Unix epoch."""
     if text is None or re.fullmatch(r"\d{8}T[\d.]+Z-[0-9a-f]{16}", text):
         return text
     try:
@@ -68,7 +76,7 @@ def moment(text: str | None) -> str | int | None:
         return round(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError, typer.BadParameter):
         forms = "a time like 2026-03-01T14:05Z, an age like 2h, or an id from `bus-kv backup list`"
-        raise UsageError(f"--at {text!r} is not {forms}") from None
+        raise UsageError(f"{option} {text!r} is not {forms}") from None
 
 
 async def backup_create(
@@ -78,29 +86,44 @@ async def backup_create(
     full: Annotated[bool, typer.Option("--full", help="do not build on earlier backups")] = False,
     every: Annotated[int | None, _duration("repeat at this interval until stopped")] = None,
     keep: Annotated[int | None, _duration("delete the backups that are older than this")] = None,
+    details: Annotated[
+        bool, typer.Option("--details", help="save the request, transaction, trace and outcome of each change")
+    ] = False,
+    history: Annotated[
+        History,
+        typer.Option(
+            help="the past changes that a full backup saves: those since the last backup (new), "
+            "in an empty folder also all that the nodes have (all), or none"
+        ),
+    ] = History.NEW,
 ) -> None:
     """Back up the cluster while it runs. This is also what `bus-kv backup FOLDER` does.
 
     A backup is one moment of all keyspaces, with no transaction half in it. The first one has all values. Later
     ones have the changes since, until a new full backup is smaller. Writes pause for a few milliseconds.
 
+    --details and --history matter only to the view oplog of `bus-kv sql --from`.
+
     - `bus-kv backup /var/backups/bus_kv`
     - `bus-kv backup s3://bucket/bus_kv --every 60s --keep 7d`
+    - `bus-kv backup s3://bucket/history --every 1h --keep 365d --details`
     """
     from bus_kv.tools.backup.folder import BackupError
+    from bus_kv.tools.backup.take import Backup
 
     if every == 0:
         raise UsageError("--every must be more than 0")
     task = stop_on_sigterm()
     with opened(location) as folder:
+        begin = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history.value)
         if every is None:
-            await _back_up(call, folder, keyspace or [], full, keep)
+            await _back_up(call, folder, begin, keyspace or [], full, keep)
             return
         with suppress(asyncio.CancelledError):  # a signal is the normal end
             while True:
                 started_s, pause_s = time.monotonic(), every / 1000
                 try:
-                    await _back_up(call, folder, keyspace or [], full, keep)
+                    await _back_up(call, folder, begin, keyspace or [], full, keep)
                     full = False
                 except (BusKVError, BackupError, CommandFailed) as error:
                     reason = str(getattr(error, "message", error)).removesuffix("; send it again")
@@ -111,10 +134,11 @@ async def backup_create(
                 await asyncio.sleep(started_s + pause_s - time.monotonic())
 
 
-async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool, keep_ms: int | None) -> None:
+async def _back_up(
+    call: Call, folder: Folder, begin: Callable[[Client], Backup], keyspaces: list[str], full: bool, keep_ms: int | None
+) -> None:
     from bus_kv.tools.backup.folder import BackupError
     from bus_kv.tools.backup.history import prune
-    from bus_kv.tools.backup.take import Backup
 
     async def delete_old() -> None:
         try:
@@ -124,7 +148,7 @@ async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool,
             call.out.warning(f"no old backup is deleted: {error}")
 
     async def take(db: Client) -> Manifest:
-        backup = Backup(db, folder, call.out.warning)
+        backup = begin(db)
         in_full = await backup.plan(keyspaces, full=full)
         shards = {s.id for s in (await db.map()).shards if s.keyspace in in_full}
         keys = sum(s.keys or 0 for s in (await db.stats()).shards if s.id in shards)

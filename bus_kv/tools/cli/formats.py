@@ -1,12 +1,16 @@
-"""Writes the result of `bus-kv sql` to stdout as a table, as CSV or as Parquet."""
+"""Writes the result of `bus-kv sql` as a table, as CSV or as Parquet."""
 
 from __future__ import annotations
 
 import csv
 import json
+import shutil
 import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import StrEnum
-from typing import Any
+from tempfile import SpooledTemporaryFile
+from typing import IO, Any, TextIO
 
 from bus_kv.client.results import Rows
 from bus_kv.tools.cli.command import CommandFailed
@@ -14,6 +18,9 @@ from bus_kv.tools.cli.output import cell_text, print_table
 
 WRAPPED_ROWS_MAX = 1000
 """A longer table is not fitted to the terminal, because that takes about a millisecond per row."""
+ROW_GROUP_BYTES = 64 << 20
+SPOOLED_BYTES = 256 << 20
+"""A larger output waits in a temporary file."""
 
 
 class OutputFormat(StrEnum):
@@ -35,12 +42,12 @@ def write_table(found: Rows) -> None:
     sys.stdout.flush()
 
 
-def write_csv(found: Rows) -> None:
+def write_csv(sink: TextIO, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Write a header and the rows. NULL is an empty field, and no value is shortened."""
-    writer = csv.writer(sys.stdout)
-    writer.writerow(found.columns)
-    writer.writerows(map(csv_field, row) for row in found.rows)
-    sys.stdout.flush()
+    writer = csv.writer(sink)
+    writer.writerow(columns)
+    writer.writerows(map(csv_field, row) for row in rows)
+    sink.flush()
 
 
 def csv_field(cell: Any) -> Any:
@@ -52,17 +59,32 @@ def csv_field(cell: Any) -> Any:
         return f"0x{cell.hex()}"
 
 
-def write_parquet(table: Any) -> None:
-    """Write a `pyarrow.Table`. Raises CommandFailed if Parquet lacks the type of a column."""
+def write_parquet(sink: IO[bytes], batches: Any) -> None:
+    """Write a `pyarrow.RecordBatchReader`. Raises CommandFailed if Parquet lacks the type of a column."""
     # Imported late: other commands should start fast.
     import pyarrow as pa
     import pyarrow.parquet
 
-    sink = pa.BufferOutputStream()
     try:
-        pyarrow.parquet.write_table(table, sink)
-    except pa.ArrowException as error:
+        with pyarrow.parquet.ParquetWriter(sink, batches.schema) as writer:
+            group, size = [], 0
+            for batch in batches:
+                group.append(batch)
+                if (size := size + batch.nbytes) >= ROW_GROUP_BYTES:
+                    writer.write_table(pa.Table.from_batches(group))
+                    group, size = [], 0
+            if group:
+                writer.write_table(pa.Table.from_batches(group))
+    except pa.ArrowNotImplementedError as error:
         reason = f"Parquet cannot store the result ({error}): cast that column to VARCHAR"
         raise CommandFailed("UNSUPPORTED", reason) from None
-    sys.stdout.buffer.write(sink.getvalue())
-    sys.stdout.buffer.flush()
+
+
+@contextmanager
+def whole_output() -> Iterator[IO[bytes]]:
+    """Yield a file that is copied to stdout if the block succeeds, so that no reader gets a part of a result."""
+    with SpooledTemporaryFile(SPOOLED_BYTES) as spool:
+        yield spool
+        spool.seek(0)
+        shutil.copyfileobj(spool, sys.stdout.buffer)
+        sys.stdout.buffer.flush()

@@ -1,11 +1,9 @@
-"""Commands that query the data and its history: sql, history, oplog, txns."""
+"""Commands that query the history of the data: history, oplog, txns."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -20,92 +18,15 @@ from bus_kv.client.watch import Change
 from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.requests import given
-from bus_kv.protocol.sql import Parameters, parse_parameters
 from bus_kv.protocol.watch import FROM_BEGINNING
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
-from bus_kv.tools.cli.formats import OutputFormat, write_csv, write_parquet, write_table
 from bus_kv.tools.cli.output import bytes_text, time_text, version_text
 from bus_kv.tools.cli.watch import PATIENCE_S, next_changes
 
 HISTORY_LIMIT_DEFAULT = 100
-
-
-async def sql(
-    call: Call,
-    query: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
-    format: Annotated[OutputFormat, typer.Option(help="output format")] = OutputFormat.TABLE,
-    keyspace: Annotated[str | None, typer.Option(help="see only this keyspace")] = None,
-    param: Annotated[
-        list[str] | None, typer.Option(metavar="NAME=TEXT", help="text for $NAME; the first ? has the name 1")
-    ] = None,
-    parameters: Annotated[
-        str | None, typer.Option(metavar="JSON", help="values of any type: a list for ?, or an object for $name")
-    ] = None,
-) -> None:
-    """Run a SELECT over the data, operations and transactions of the whole cluster.
-
-    Views and their columns:
-
-    - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at, group_id
-    - oplog: keyspace, shard, epoch, seq, time, op, key, key_text, value, value_text, client,
-      request_id, txn_id, trace_id, outcome, group_id
-    - txns (decided transactions): txn_id, keyspace, shard, epoch, seq, time, duration_ms, outcome,
-      participants, key, key_text, trace_id, group_id
-    - locks (keys held by undecided transactions): txn_id, keyspace, shard, time, op, key, key_text,
-      participants, group_id
-    - shards: keyspace, shard, start_key, end_key, state, epoch, primary_node, members, keys, bytes, load, group_id
-    - nodes: node, state, zone, weight, version, replicas, primaries, trouble
-    - failovers: time, state, cause, old_primary, new_primary, ended_epoch, epoch, duration_ms, group_id
-
-    seq counts within a group. The _text columns are NULL if the bytes are not UTF-8. Queries are read-only, with
-    limits on run time and result size. In a table and in CSV, bytes appear as text if they are UTF-8, otherwise as
-    hex. A table shortens long values. Parquet keeps the SQL types.
-
-    - `bus-kv sql "SELECT count(*) FROM kv"`
-    - `bus-kv sql 'SELECT value_text FROM kv WHERE key_text = $key' --param key=apple`
-    - `bus-kv sql "SELECT key FROM oplog WHERE op IN ? LIMIT ?" --parameters '[["put", "incr"], 5]'`
-    - `bus-kv sql "SELECT op, count(*) FROM oplog GROUP BY op" --format json`
-    - `bus-kv sql "SELECT key, value FROM kv" --keyspace orders --format parquet > orders.parquet`
-    - `bus-kv sql - --format csv < report.sql`
-    """
-    if call.out.as_json and format not in (OutputFormat.TABLE, OutputFormat.JSON):
-        raise UsageError(f"--json and --format {format} cannot be combined")
-    if format is OutputFormat.PARQUET and sys.stdout.isatty():
-        raise UsageError("Parquet is binary: redirect the output, as in > result.parquet")
-    values = _parameters(param or [], parameters)
-    call.out.as_json |= format is OutputFormat.JSON
-    try:
-        text = sys.stdin.buffer.read().decode() if query == "-" else query
-    except UnicodeDecodeError:
-        raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
-    if format is OutputFormat.PARQUET:
-        write_parquet(await call.with_client(lambda db: db.sql_arrow(text, values, keyspace=keyspace)))
-        return
-    found = await call.with_client(lambda db: db.sql(text, values, keyspace=keyspace))
-    if call.out.as_json:
-        call.out.document({"columns": found.columns, "rows": found.rows})
-    elif format is OutputFormat.CSV:
-        write_csv(found)
-    else:
-        write_table(found)
-
-
-def _parameters(pairs: list[str], as_json: str | None) -> Parameters:
-    """Return the values of --param or --parameters."""
-    if as_json is None:
-        named: Parameters = {name: text for name, has_text, text in [pair.partition("=") for pair in pairs] if has_text}
-        if len(named) < len(pairs):
-            raise UsageError("--param takes NAME=TEXT, once for each name")
-        return named
-    if pairs:
-        raise UsageError("--param and --parameters cannot be combined")
-    try:
-        return parse_parameters(json.loads(as_json))
-    except (ValueError, RecursionError) as error:
-        raise UsageError(f"--parameters is invalid: {error}") from None
 
 
 async def history(

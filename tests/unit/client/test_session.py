@@ -24,6 +24,7 @@ from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, unshaped
+from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import GroupState, ShardMap, delta
 from bus_kv.routing.pending import LATE_NS_MIN, PendingBatch
 from bus_kv.subjects import Subjects
@@ -514,6 +515,15 @@ def test_heartbeats_do_not_prevent_a_suspicion() -> None:
         client.later(Knobs().suspect_after_ms // 4)
     (published,) = client.published
     assert published.subject == Subjects().suspect_event("n1")
+
+
+def test_a_distant_primary_has_three_more_round_trips_to_answer() -> None:
+    client = Client(replace(shard_map(7), settings=Settings(5.0, 3, 3, round_trip_ms=100)))
+    client.put()
+    client.later(Knobs().suspect_after_ms + 299)
+    assert suspects_of(client) == []
+    client.later(1)
+    assert suspects_of(client) == ["bkv.event.suspect.n1"]
 
 
 def test_a_primary_that_answers_others_is_not_suspected() -> None:

@@ -1,0 +1,205 @@
+"""Runs a query over backups in this process, without a cluster (DESIGN.md, "SQL")."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from functools import cached_property
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from bus_kv.errors import SqlFailed
+from bus_kv.protocol.sql import DATA_VIEWS, Condition, Parameters
+from bus_kv.sql.check import check
+from bus_kv.sql.result import ERRORS, Result, as_failure
+from bus_kv.sql.views import connect
+from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, time_of
+from bus_kv.tools.backup.state import chains, require_keyspaces, state
+
+VIEWS = {name: DATA_VIEWS[name] for name in ("kv", "oplog")}
+GAPS_SHOWN = 5
+_DETAILED = frozenset(["client", *DETAILS]) - {"operation"}
+_STORED_AS = {"key_text": "key", "value_text": "value", "op": "operation", "client": "request_id"}
+
+
+class BackupQuery:
+    """One query over the state at a backup, and over the changes after the backup `since` up to it.
+
+    `since` is an id, or a time in milliseconds that stands for the last backup up to it. `warn` receives a line for
+    each way in which the view `oplog` is incomplete. `advance` receives the rows so far.
+    """
+
+    def __init__(
+        self,
+        folder: Folder,
+        backup: Manifest,
+        since: str | int | None,
+        keyspace: str | None,
+        warn: Callable[[str], None],
+        advance: Callable[[int], None],
+    ) -> None:
+        self._folder, self._backup, self._since, self._keyspace = folder, backup, since, keyspace
+        self._warn, self._advance = warn, advance
+        self._lineage: list[Manifest] = []
+        self._db: Any = None
+        self._failure: Exception | None = None
+        """The error of a scan, of which DuckDB reports only a text."""
+        self._rows, self._lacks_details = 0, False
+
+    @contextmanager
+    def running(self, query: str, parameters: Parameters) -> Iterator[Result]:
+        """Yield the result, to be read within the block. Blocks. Raises SqlRefused, SqlFailed and BackupError."""
+        require_keyspaces(self._backup, [self._keyspace] if self._keyspace else [])
+        with ExitStack() as stack:
+            spill = ""
+            with suppress(OSError):  # on a read-only machine, the query must fit into memory
+                spill = stack.enter_context(TemporaryDirectory(prefix="bus-kv-"))
+            self._db = stack.enter_context(connect(VIEWS, self._read, temp_directory=spill))
+            try:
+                text, views = check(self._db, query, parameters, VIEWS)
+                if "oplog" in views:
+                    self._lineage = lineage(self._folder, self._backup, self._since)
+                    self._warn_of_gaps()
+                yield Result(self._db, text, parameters)
+            except ERRORS as error:
+                raise self._failure or as_failure(error) from None
+            except UnicodeEncodeError:
+                raise SqlFailed("the query is not valid Unicode") from None
+        if self._failure:
+            raise self._failure
+        if self._lacks_details:
+            self._warn(f"some backups were taken without --details: {', '.join(sorted(_DETAILED))} are NULL there")
+
+    def interrupt(self) -> None:
+        """Make the query fail soon. Any thread may call this."""
+        self._failure = SqlFailed("the query was stopped")
+        with suppress(*ERRORS, AttributeError):  # it has ended, or has not begun
+            self._db.interrupt()
+
+    def _warn_of_gaps(self) -> None:
+        found = [
+            f"oplog may lack changes of keyspace {name} from {_shown(backup.follows)} to {_shown(backup.id)}: {reason}"
+            for backup in self._lineage
+            for name, reason in backup.gaps.items()
+            if backup.follows and self._keyspace in (None, name)
+        ]
+        for text in found[:GAPS_SHOWN]:
+            self._warn(text)
+        if len(found) > GAPS_SHOWN:
+            self._warn(f"oplog has {len(found) - GAPS_SHOWN:,} earlier gaps: list them with --at")
+
+    def _read(self, view: str, schema: Any, conditions: list[Condition]) -> Iterator[Any]:
+        """Yield the rows of a view for DuckDB. A condition `keyspace = …` spares the files of the others."""
+        chosen = {self._keyspace, *[name for column, test, name in conditions if (column, test) == ("keyspace", "==")]}
+        stored = {_STORED_AS.get(name, name) for name in schema.names}
+        backups = [self._backup] if view == "kv" else self._lineage
+        read = self._kv if view == "kv" else self._oplog
+        try:
+            for keyspace in sorted({name for backup in backups for name in backup.keyspaces}):
+                for rows in read(keyspace, stored) if chosen <= {None, keyspace} else ():
+                    if self._failure:
+                        raise self._failure
+                    self._rows += len(rows)
+                    self._advance(self._rows)
+                    yield pa.table([_column(rows, keyspace, column) for column in schema], schema=schema)
+        except BackupError as error:
+            self._failure = error
+            raise
+
+    def _kv(self, keyspace: str, columns: set[str]) -> Iterator[Any]:
+        folder, backup = self._folder, self._backup
+        if (base := backup.keyspaces[keyspace].base) != backup.id:
+            folder.preload([id for id in self._ids if base <= id < backup.id])
+        for rows in state(folder, chains(folder, backup, [keyspace])[keyspace], has_values="value" in columns):
+            has_expired = pc.less_equal(rows["expires_at"].cast(pa.int64()), backup.time_ms).fill_null(False)
+            yield rows.filter(pc.invert(has_expired)) if pc.any(has_expired).as_py() else rows
+
+    def _oplog(self, keyspace: str, columns: set[str]) -> Iterator[Any]:
+        """Yield the changes of each file, from the newest file to the oldest. So a purge precedes what it hides."""
+        saved = [backup.keyspaces[keyspace] for backup in self._lineage if keyspace in backup.keyspaces]
+        files = [file for own in saved for file in reversed(own.history + own.files) if file.changes]
+        needs_details, purged = not _DETAILED.isdisjoint(columns), set[bytes]()
+        wanted = {"key", "op", "operation", "outcome"} | columns & {"value", "epoch", "seq", "time", *DETAILS}
+        for rows in self._folder.read_tables(files, sorted(wanted)):
+            if purged or pc.any(pc.or_kleene(*[pc.equal(rows[c], "purge") for c in ("op", "operation")])).as_py():
+                rows = _unpurged(rows, purged)
+            if rows["operation"].null_count:  # a purge after the cut, which the next backup has as a change
+                rows = rows.filter(pc.is_valid(rows["operation"]))
+            self._lacks_details |= needs_details and rows["outcome"].null_count > 0
+            yield rows
+
+    @cached_property
+    def _ids(self) -> list[str]:
+        return self._folder.ids()
+
+
+def lineage(folder: Folder, backup: Manifest, since: str | int | None) -> list[Manifest]:
+    """Return a backup and those that it follows, newest first, that are later than `since`. Raises BackupError.
+
+    Two runs may follow the same backup. Only one of them is on this path, so the path has each change once (B9).
+    """
+    ids = folder.ids()
+    if not isinstance(since, str):
+        since = max([id for id in ids if since is not None and time_of(id) <= since], default="")
+    if since > backup.id:
+        raise BackupError(f"--since chooses backup {since}, which is later than {backup.id}: choose an earlier one")
+    ids = [id for id in ids if since < id <= backup.id]
+    folder.preload(ids)
+    found = [backup] if ids else []
+    while found and (earlier := found[-1].follows) and earlier > since:
+        if earlier >= found[-1].id:
+            raise Damaged(f"{folder.name}/backups/{found[-1].id}.json does not continue {earlier}")
+        if earlier < ids[0] and folder.is_pruned(earlier):
+            break
+        found.append(folder.manifest(earlier))
+    return found
+
+
+def _shown(id: str) -> str:
+    return f"{datetime.fromtimestamp(time_of(id) / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _unpurged(rows: Any, purged: set[bytes]) -> Any:
+    """Return the rows that no later purge hides, as on the nodes. Add the purges among them to `purged`."""
+    kept = []
+    for key, op, operation in zip(*[reversed(rows[c].to_pylist()) for c in ("key", "op", "operation")], strict=True):
+        if is_purge := "purge" in (op, operation):
+            purged.add(key)
+        kept.append(is_purge or key not in purged)
+    return rows.filter(pa.array(kept[::-1], pa.bool_()))
+
+
+def _column(rows: Any, keyspace: str, column: Any) -> Any:
+    """Return a column of a view for rows of a file."""
+    match column.name:
+        case "row":
+            return pa.repeat(True, len(rows))
+        case "keyspace":
+            return pa.repeat(keyspace, len(rows))
+        case "shard" | "group_id":  # a backup does not depend on them
+            return pa.nulls(len(rows), column.type)
+        case "key_text" | "value_text":
+            return _as_text(rows[_STORED_AS[column.name]])
+        case "client":
+            return pc.replace_substring_regex(rows["request_id"], r":\d+$", "")
+        case name:
+            return rows[_STORED_AS.get(name, name)].cast(column.type)
+
+
+def _as_text(column: Any) -> Any:
+    """Decode a column of bytes. A value that is not UTF-8 becomes NULL."""
+
+    def decoded(data: bytes | None) -> str | None:
+        try:
+            return None if data is None else data.decode()
+        except UnicodeDecodeError:
+            return None
+
+    try:
+        return column.cast(pa.string())
+    except pa.ArrowInvalid:
+        return pa.array(map(decoded, column.to_pylist()), pa.string())
