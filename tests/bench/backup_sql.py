@@ -24,7 +24,7 @@ QUERIES = {
     "filter by a JSON field": "SELECT count(*) FROM kv WHERE (value_text ->> 'status') = 'paid'",
     "the changes of one key": "SELECT count(value) FROM oplog WHERE key = $key",
 }
-SMALL_BACKUPS = 500
+KEYS_PER_SMALL_BACKUP = 2000
 
 
 async def measure_backup_sql(plan: Experiment, setup: Setup) -> Rows:
@@ -79,11 +79,12 @@ async def measure_backup_sql(plan: Experiment, setup: Setup) -> Rows:
                 figures[f"{name} on the nodes, s"] = await seconds(partial(db.sql, text, values))
             except SqlFailed as error:
                 figures[f"{name} on the nodes, s"] = error.message.partition(":")[0]
-        setup.note(f"taking {SMALL_BACKUPS} small backups")
+        small = len(keys) // KEYS_PER_SMALL_BACKUP or 1
+        setup.note(f"taking {small} small backups")
         await back_up(many := Folder(str(setup.folder / "backups-many")))
-        for _ in range(SMALL_BACKUPS):
+        for _ in range(small):
             await db.put(keys[0], order(rng))
             await back_up(many)
         count = partial(asyncio.to_thread, over_backups, many, "SELECT count(*) FROM oplog", {})
-        figures[f"oplog of {SMALL_BACKUPS} backups with one change each, s"] = await seconds(count)
+        figures[f"oplog of {small} backups with one change each, s"] = await seconds(count)
     return [{"figure": name, "value": value} for name, value in figures.items()]

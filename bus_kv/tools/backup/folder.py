@@ -31,7 +31,7 @@ LAYOUT = 1
 _ID = re.compile(r"(\d{8}T\d{6}\.\d{3}Z)-([0-9a-f]{16})\Z")
 CACHED_MAX = 1000
 READ_AHEAD = 8
-"""Files that are fetched at a time. An object store takes tens of milliseconds for each."""
+"""Files that are fetched and decoded at a time. An object store takes tens of milliseconds for each."""
 DETAILS = ("operation", "outcome", "request_id", "txn_id", "trace_id")
 """The columns that only SQL reads. `operation` is `op` of the view `oplog`. The others need `backup --details`."""
 _TIME = pa.timestamp("ms", "UTC")
@@ -293,11 +293,14 @@ class Folder:
         raise Damaged(f"{self.name}/{file.path} is damaged: {problem}")
 
     def read_tables(self, files: Sequence[DataFile], columns: Sequence[str] = BackupRow._fields) -> Iterator[Any]:
-        """Yield an Arrow table for each file, after its checksum is checked."""
-        for file, data in zip(files, _ahead(self.read_checked, files), strict=True):
+        """Yield an Arrow table for each file, after its checksum is checked. READ_AHEAD tables wait in memory."""
+
+        def read(file: DataFile) -> Any:
+            data = self.read_checked(file)
             with self._failing(f"decode {file.path}"):
-                table = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(columns, use_threads=False)
-            yield table
+                return pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(columns, use_threads=False)
+
+        return _ahead(read, files)
 
     # ---- deletion ----
 

@@ -18,7 +18,7 @@ from bus_kv.sql.check import check
 from bus_kv.sql.result import ERRORS, Result, as_failure
 from bus_kv.sql.views import connect
 from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, time_of
-from bus_kv.tools.backup.state import chains, require_keyspaces, state
+from bus_kv.tools.backup.state import chains, require_keyspaces, state, without
 
 VIEWS = {name: DATA_VIEWS[name] for name in ("kv", "oplog")}
 GAPS_SHOWN = 5
@@ -116,7 +116,7 @@ class BackupQuery:
             folder.preload([id for id in self._ids if base <= id < backup.id])
         for rows in state(folder, chains(folder, backup, [keyspace])[keyspace], has_values="value" in columns):
             has_expired = pc.less_equal(rows["expires_at"].cast(pa.int64()), backup.time_ms).fill_null(False)
-            yield rows.filter(pc.invert(has_expired)) if pc.any(has_expired).as_py() else rows
+            yield without(rows, has_expired)
 
     def _oplog(self, keyspace: str, columns: set[str]) -> Iterator[Any]:
         """Yield the changes of each file, from the newest file to the oldest. So a purge precedes what it hides."""
@@ -127,8 +127,8 @@ class BackupQuery:
         for rows in self._folder.read_tables(files, sorted(wanted)):
             if purged or pc.any(pc.or_kleene(*[pc.equal(rows[c], "purge") for c in ("op", "operation")])).as_py():
                 rows = _unpurged(rows, purged)
-            if rows["operation"].null_count:  # a purge after the cut, which the next backup has as a change
-                rows = rows.filter(pc.is_valid(rows["operation"]))
+            # Omit the records of an export, and the purges after a cut, which the next backup has as changes.
+            rows = without(rows, pc.is_null(rows["operation"]))
             self._lacks_details |= needs_details and rows["outcome"].null_count > 0
             yield rows
 

@@ -58,8 +58,8 @@ def state(folder: Folder, chain: list[DataFile], has_values: bool = True) -> Ite
         for row in rows_of(rows.filter(is_refresh)):
             version = row.key, row.epoch, row.seq
             refreshed[version] = max(row.expires_at or 0, refreshed.get(version, 0))
-        rows = rows.filter(pc.invert(is_refresh))
-        changes, records = rows.filter(pc.is_valid(rows["time"])), rows.filter(pc.is_null(rows["time"]))
+        rows = without(rows, is_refresh)
+        changes, records = without(rows, pc.is_null(rows["time"])), without(rows, pc.is_valid(rows["time"]))
         columns = [changes[name].to_pylist() for name in ("key", "op", "epoch", "seq")]
         current = []
         for at, (key, op, epoch, seq) in reversed([*enumerate(zip(*columns, strict=True))]):
@@ -72,8 +72,13 @@ def state(folder: Folder, chain: list[DataFile], has_values: bool = True) -> Ite
             later[key] = epoch, seq
         if later and records.num_rows:
             # Arrow's is_in would hash all changed keys again for each file.
-            records = records.filter(pa.array([key not in later for key in records["key"].to_pylist()], pa.bool_()))
+            records = without(records, pa.array([key in later for key in records["key"].to_pylist()], pa.bool_()))
         yield _extended(pa.concat_tables([records, changes.take(pa.array(current[::-1], pa.int64()))]), refreshed)
+
+
+def without(rows: Any, mask: Any) -> Any:
+    """Return the rows whose mask is false. Usually those are all, and Arrow's filter would copy them."""
+    return rows.filter(pc.invert(mask)) if pc.any(mask).as_py() else rows
 
 
 def _extended(rows: Any, refreshed: dict[tuple[bytes, int, int], int]) -> Any:

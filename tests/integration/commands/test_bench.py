@@ -176,6 +176,14 @@ async def test_backup_and_restore(tmp_path: Path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
+async def test_sql_over_backups(tmp_path: Path):
+    figures = {row["figure"]: row["value"] for row in await experiment(tmp_path, "backup-sql")}
+    assert figures["count the keys, s"]["min"] > 0
+    assert figures["an incremental backup, bytes per row"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nats_binary")
 async def test_a_move(tmp_path: Path):
     figures = {row["name"]: row["meanwhile"] for row in await experiment(tmp_path, "move --rounds=2")}
     assert figures["longest write of the shard, ms"]["min"] > 0
