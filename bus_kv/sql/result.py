@@ -25,7 +25,7 @@ _NOT_IN_ARROW = re.compile(r"\b(UHUGEINT|BIT|BIGNUM|TIME WITH TIME ZONE)\b")
 """DuckDB exports these types with an overflow, in its internal form, or without the offset."""
 
 
-class Result:
+class QueryResult:
     """A query that has passed `check`. It runs while `rows` or `batches` is read. Everything raises ERRORS."""
 
     def __init__(self, db: duckdb.DuckDBPyConnection, text: str, parameters: Parameters) -> None:

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from bus_kv.errors import SqlFailed
 from bus_kv.protocol.sql import DATA_VIEWS, Condition, Parameters
 from bus_kv.sql.check import check
-from bus_kv.sql.result import ERRORS, Result, as_failure
+from bus_kv.sql.result import ERRORS, QueryResult, as_failure
 from bus_kv.sql.views import connect
 from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, time_of
 from bus_kv.tools.backup.state import chains, require_keyspaces, state, without
@@ -51,7 +51,7 @@ class BackupQuery:
         self._rows, self._lacks_details = 0, False
 
     @contextmanager
-    def running(self, query: str, parameters: Parameters) -> Iterator[Result]:
+    def running(self, query: str, parameters: Parameters) -> Iterator[QueryResult]:
         """Yield the result, to be read within the block. Blocks. Raises SqlRefused, SqlFailed and BackupError."""
         require_keyspaces(self._backup, [self._keyspace] if self._keyspace else [])
         with ExitStack() as stack:
@@ -64,7 +64,7 @@ class BackupQuery:
                 if "oplog" in views:
                     self._lineage = lineage(self._folder, self._backup, self._since)
                     self._warn_of_gaps()
-                yield Result(self._db, text, parameters)
+                yield QueryResult(self._db, text, parameters)
             except ERRORS as error:
                 raise self._failure or as_failure(error) from None
             except UnicodeEncodeError:

@@ -43,7 +43,7 @@ At = Annotated[
 ]
 
 
-class History(StrEnum):
+class PastChanges(StrEnum):
     NEW = "new"
     ALL = "all"
     NONE = "none"
@@ -90,12 +90,12 @@ async def backup_create(
         bool, typer.Option("--details", help="save the request, transaction, trace and outcome of each change")
     ] = False,
     history: Annotated[
-        History,
+        PastChanges,
         typer.Option(
             help="the past changes that a full backup saves: those since the last backup (new), "
             "in an empty folder also all that the nodes have (all), or none"
         ),
-    ] = History.NEW,
+    ] = PastChanges.NEW,
 ) -> None:
     """Back up the cluster while it runs. This is also what `bus-kv backup FOLDER` does.
 

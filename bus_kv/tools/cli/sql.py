@@ -20,7 +20,7 @@ from bus_kv.tools.cli.output import time_text
 from bus_kv.tools.cli.progress import counting_bar
 
 if TYPE_CHECKING:
-    from bus_kv.sql.result import Result
+    from bus_kv.sql.result import QueryResult
 
 HELD_BYTES_MAX = 512 << 20
 """The memory for the rows of a table or of JSON, which are not streamed."""
@@ -147,7 +147,7 @@ async def _over_backups(
     call.out.note(f"backup {manifest.id} of {time_text(manifest.time_ms)}")
 
 
-def _collect(result: Result, format: OutputFormat, sink: IO[bytes]) -> Rows | None:
+def _collect(result: QueryResult, format: OutputFormat, sink: IO[bytes]) -> Rows | None:
     """Stream CSV and Parquet into the sink. Return the rows for the other formats."""
     if format is OutputFormat.PARQUET:
         write_parquet(sink, result.batches(BATCH_ROWS))

@@ -14,7 +14,7 @@ import pyarrow as pa
 from bus_kv.core.disk import Sql
 from bus_kv.errors import MalformedRequest, SqlFailed
 from bus_kv.protocol.codec import cbor_array, decode_cbor, to_json
-from bus_kv.sql.result import Result
+from bus_kv.sql.result import QueryResult
 from nodes.storage.sandbox.limits import too_large
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _ENCODERS: dict[str, Callable[[object], bytes]] = {"json": msgspec.json.encode, 
 
 def pages(db: DuckDBPyConnection, text: str, sql: Sql) -> Iterator[bytes]:
     """Yield at least one page. Each but the last has the cursor of the next. Raises SqlFailed and duckdb.Error."""
-    result = Result(db, text, sql.parameters)
+    result = QueryResult(db, text, sql.parameters)
     is_json, encode = sql.codec == "json", _ENCODERS[sql.codec]
     columns = encode(result.columns)
     room = sql.page_bytes - len(columns) - FRAME_BYTES
@@ -56,7 +56,7 @@ def pages(db: DuckDBPyConnection, text: str, sql: Sql) -> Iterator[bytes]:
             yield head + b"".join([encode(n) + value for n, value in fields.items()])
 
 
-def _arrow_chunks(result: Result, sql: Sql, room: int) -> Iterator[bytes]:
+def _arrow_chunks(result: QueryResult, sql: Sql, room: int) -> Iterator[bytes]:
     """Yield the result as one Arrow IPC stream, in chunks of `room` bytes."""
     batches = result.batches(ROWS_PER_BATCH)
     sink, count = io.BytesIO(), 0
@@ -76,7 +76,7 @@ def _arrow_chunks(result: Result, sql: Sql, room: int) -> Iterator[bytes]:
     yield from iter(lambda: sink.read(room), b"")
 
 
-def _row_lists(result: Result, sql: Sql, room: int) -> Iterator[bytes]:
+def _row_lists(result: QueryResult, sql: Sql, room: int) -> Iterator[bytes]:
     """Yield the rows as encoded lists of at most `room` bytes."""
     is_json, encode = sql.codec == "json", _ENCODERS[sql.codec]
 

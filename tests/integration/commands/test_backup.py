@@ -651,7 +651,7 @@ async def test_long_chains_end_and_keep_deletes_only_what_nothing_needs(
         taken.append(await back_up(kv, folder, space))
     assert [m.keyspaces[space].previous is None for m in taken] == [1, 0, 0, 1, 0]
     assert history.prune(folder, taken[4].time_ms - taken[2].time_ms) == 0
-    needed = tmp_path / taken[3].files[0].path
+    needed = tmp_path / taken[3].keyspaces[space].files[0].path
     needed.rename(tmp_path / "aside")
     with pytest.raises(BackupError, match="is missing"):
         history.prune(folder, 0)
