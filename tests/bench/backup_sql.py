@@ -9,8 +9,9 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import SqlFailed
+from bus_kv.tools.bench.workloads import in_chunks
 from tests.bench.compression import order
-from tests.bench.rounds import Spread, in_chunks, private_cluster
+from tests.bench.rounds import Spread, private_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -171,6 +171,10 @@ def time_of(id: str) -> int:
     return round(datetime.fromisoformat(id.partition("-")[0]).timestamp() * 1000)
 
 
+def shown_time(time_ms: int) -> str:
+    return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def run_of(id: str) -> str:
     return id.partition("-")[2]
 
@@ -373,7 +377,9 @@ class Folder:
             advice = "check the path, its permissions and the free space"
             if "://" in self.name:
                 reason = re.sub(r"(?<=://).*@|\?\S*=[^\s']*", "", reason)
-                advice = "check the bucket, and AWS_ACCESS_KEY_ID, AWS_REGION and AWS_ENDPOINT_URL"
+                advice = (
+                    "check the bucket, and AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL"
+                )
             raise BackupError(f"{self.name}: cannot {action}: {reason}: {advice}") from None
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from datetime import UTC, datetime
+from contextlib import contextmanager, suppress
 from functools import cached_property
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pyarrow as pa
@@ -17,7 +15,7 @@ from bus_kv.protocol.sql import DATA_VIEWS, Condition, Parameters
 from bus_kv.sql.check import check
 from bus_kv.sql.result import ERRORS, QueryResult, as_failure
 from bus_kv.sql.views import connect
-from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, time_of
+from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, shown_time, time_of
 from bus_kv.tools.backup.state import chains, require_keyspaces, state, without
 
 VIEWS = {name: DATA_VIEWS[name] for name in ("kv", "oplog")}
@@ -45,25 +43,27 @@ class BackupQuery:
         self._folder, self._backup, self._since, self._keyspace = folder, backup, since, keyspace
         self._warn, self._advance = warn, advance
         self._lineage: list[Manifest] = []
+        self._oplog_scans: list[set[str | None]] = []
+        """For each, the names that a keyspace had to equal."""
         self._db: Any = None
         self._failure: Exception | None = None
         """The error of a scan, of which DuckDB reports only a text."""
         self._rows, self._lacks_details = 0, False
 
     @contextmanager
-    def running(self, query: str, parameters: Parameters) -> Iterator[QueryResult]:
-        """Yield the result, to be read within the block. Blocks. Raises SqlRefused, SqlFailed and BackupError."""
-        require_keyspaces(self._backup, [self._keyspace] if self._keyspace else [])
-        with ExitStack() as stack:
-            spill = ""
-            with suppress(OSError):  # on a read-only machine, the query must fit into memory
-                spill = stack.enter_context(TemporaryDirectory(prefix="bus-kv-"))
-            self._db = stack.enter_context(connect(VIEWS, self._read, temp_directory=spill))
+    def running(self, query: str, parameters: Parameters, spill: str = "") -> Iterator[QueryResult]:
+        """Yield the result, to be read within the block. Blocks. Raises SqlRefused, SqlFailed and BackupError.
+
+        `spill` is a directory for the data that does not fit into memory.
+        """
+        with connect(VIEWS, self._read, temp_directory=spill) as self._db:
             try:
                 text, views = check(self._db, query, parameters, VIEWS)
                 if "oplog" in views:
-                    self._lineage = lineage(self._folder, self._backup, self._since)
-                    self._warn_of_gaps()
+                    self._lineage = lineage(self._folder, self._backup, self._since, self._warn)
+                # The history of a keyspace outlasts it.
+                if self._keyspace and not any(self._keyspace in backup.keyspaces for backup in self._lineage):
+                    require_keyspaces(self._backup, [self._keyspace])
                 yield QueryResult(self._db, text, parameters)
             except ERRORS as error:
                 raise self._failure or as_failure(error) from None
@@ -71,6 +71,7 @@ class BackupQuery:
                 raise SqlFailed("the query is not valid Unicode") from None
         if self._failure:
             raise self._failure
+        self._warn_of_gaps()
         if self._lacks_details:
             self._warn(f"some backups were taken without --details: {', '.join(sorted(_DETAILED))} are NULL there")
 
@@ -82,10 +83,11 @@ class BackupQuery:
 
     def _warn_of_gaps(self) -> None:
         found = [
-            f"oplog may lack changes of keyspace {name} from {_shown(backup.follows)} to {_shown(backup.id)}: {reason}"
+            f"oplog may lack changes of keyspace {name} between {shown_time(time_of(backup.follows))} and "
+            f"{shown_time(backup.time_ms)}: {reason}"
             for backup in self._lineage
             for name, reason in backup.gaps.items()
-            if backup.follows and self._keyspace in (None, name)
+            if backup.follows and any(chosen <= {None, name} for chosen in self._oplog_scans)
         ]
         for text in found[:GAPS_SHOWN]:
             self._warn(text)
@@ -96,8 +98,10 @@ class BackupQuery:
         """Yield the rows of a view for DuckDB. A condition `keyspace = …` spares the files of the others."""
         chosen = {self._keyspace, *[name for column, test, name in conditions if (column, test) == ("keyspace", "==")]}
         stored = {_STORED_AS.get(name, name) for name in schema.names}
-        backups = [self._backup] if view == "kv" else self._lineage
-        read = self._kv if view == "kv" else self._oplog
+        backups, read = [self._backup], self._kv
+        if view == "oplog":
+            backups, read = self._lineage, self._oplog
+            self._oplog_scans.append(chosen)
         try:
             for keyspace in sorted({name for backup in backups for name in backup.keyspaces}):
                 for rows in read(keyspace, stored) if chosen <= {None, keyspace} else ():
@@ -137,30 +141,31 @@ class BackupQuery:
         return self._folder.ids()
 
 
-def lineage(folder: Folder, backup: Manifest, since: str | int | None) -> list[Manifest]:
+def lineage(folder: Folder, backup: Manifest, since: str | int | None, warn: Callable[[str], None]) -> list[Manifest]:
     """Return a backup and those that it follows, newest first, that are later than `since`. Raises BackupError.
 
     Two runs may follow the same backup. Only one of them is on this path, so the path has each change once (B9).
     """
     ids = folder.ids()
-    if not isinstance(since, str):
-        since = max([id for id in ids if since is not None and time_of(id) <= since], default="")
-    if since > backup.id:
-        raise BackupError(f"--since chooses backup {since}, which is later than {backup.id}: choose an earlier one")
-    ids = [id for id in ids if since < id <= backup.id]
-    folder.preload(ids)
-    found = [backup] if ids else []
-    while found and (earlier := found[-1].follows) and earlier > since:
+    if isinstance(since, str):
+        after = since if since in ids else folder.find(since).id  # find raises
+    else:
+        after = max([id for id in ids if since is not None and time_of(id) <= since], default="")
+    if after > backup.id:
+        raise BackupError(f"--since chooses backup {after}, which is later than {backup.id}: choose an earlier one")
+    if after == backup.id:
+        return []
+    folder.preload([id for id in ids if after < id < backup.id])
+    found = [backup]
+    while (earlier := found[-1].follows) and earlier > after:
         if earlier >= found[-1].id:
             raise Damaged(f"{folder.name}/backups/{found[-1].id}.json does not continue {earlier}")
         if earlier < ids[0] and folder.is_pruned(earlier):
             break
         found.append(folder.manifest(earlier))
+    if (since is not None and not after) or (earlier is None and found[-1].id > ids[0]):
+        warn(f"oplog begins only with the changes in backup {found[-1].id}")
     return found
-
-
-def _shown(id: str) -> str:
-    return f"{datetime.fromtimestamp(time_of(id) / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def _unpurged(rows: Any, purged: set[bytes]) -> Any:

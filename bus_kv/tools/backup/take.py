@@ -34,6 +34,7 @@ from bus_kv.tools.backup.folder import (
     Manifest,
     Saved,
     backup_id,
+    shown_time,
     table_of_changes,
     table_of_records,
     time_of,
@@ -228,7 +229,10 @@ class Backup:
             except CursorTooOld as error:
                 if "cursor" not in error.detail:  # the cut itself is void
                     raise
-                since, stream.gap = error.cursor, stream.gap or error.message.rpartition(": ")[0].partition("; ")[0]
+                since, reason = error.cursor, error.message.rpartition(": ")[0].partition("; ")[0]
+                if (until_ms := error.detail.get("since")) is not None:
+                    reason = f"the nodes had deleted its changes up to {shown_time(until_ms)}"
+                stream.gap = stream.gap or reason
         await self._write(stream.history)
 
     async def _scan(self, stream: _KeyspaceProgress) -> None:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
+import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
 
 RETRY_S = 60.0
 """With --every, a failed backup is repeated after this time at the latest."""
+EXIT_WITHIN_S = 3.0
 
 Location = Annotated[str, typer.Argument(metavar="FOLDER", help="a path, or s3://BUCKET/PREFIX", show_default=False)]
 Keyspaces = Annotated[list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")]
@@ -64,6 +68,13 @@ def opened(location: str, remedy: str = "choose an intact backup with --at") -> 
         raise CommandFailed("DAMAGED", f"{error}: see `bus-kv backup verify`, and {remedy}") from None
     except BackupError as error:
         raise CommandFailed("FILE", str(error)) from None
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        # Nothing interrupts a thread that waits for a silent S3 server, and Python would wait for it at exit.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        last_resort = threading.Timer(EXIT_WITHIN_S, os._exit, [FAILED])
+        last_resort.daemon = True
+        last_resort.start()
+        raise
 
 
 def moment(text: str | None, option: str = "--at") -> str | int | None:
@@ -116,6 +127,8 @@ async def backup_create(
     task = stop_on_sigterm()
     with opened(location) as folder:
         begin = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history.value)
+        if history is PastChanges.ALL and len(await in_thread(folder.ids)) > 0:
+            call.out.warning(f"--history all has no effect, because {folder.name} has backups: it needs a new folder")
         if every is None:
             await _back_up(call, folder, begin, keyspace or [], full, keep)
             return
@@ -174,6 +187,8 @@ class BackupSummary(Struct, omit_defaults=True):
     keyspaces: list[str]
     rows: int | None = None
     bytes: int | None = None
+    gaps: list[str] = []
+    """The keyspaces that may lack changes since the last backup."""
 
 
 def described(manifest: Manifest) -> BackupSummary:
@@ -185,6 +200,7 @@ def described(manifest: Manifest) -> BackupSummary:
         keyspaces=[*manifest.keyspaces],
         rows=sum(file.rows for file in manifest.files),
         bytes=sum(file.bytes for file in manifest.files),
+        gaps=[*manifest.gaps],
     )
 
 
@@ -196,7 +212,8 @@ async def backup_list(
 ) -> int:
     """List the newest backups in a folder. No cluster is needed.
 
-    The kind is `full`, `incremental`, or `mixed` if it is full for only some of the keyspaces.
+    The kind is `full`, `incremental`, or `mixed` if it is full for only some of the keyspaces. `gaps` names the
+    keyspaces whose changes since the backup before are incomplete. That concerns only `bus-kv sql --from`.
     """
     from bus_kv.tools.backup.folder import Damaged, time_of
 
@@ -211,8 +228,11 @@ async def backup_list(
         backups = await in_thread(lambda: [describe(folder, id) for id in ids[-last:]])
     call.out.document({"backups": backups, "count": len(ids)})
     call.out.table(
-        ["id", "time", "kind", "rows", "bytes", "keyspaces"],
-        [[b.id, b.time, b.kind, b.rows, b.bytes, ids_text(b.keyspaces)] for b in backups],
+        ["id", "time", "kind", "rows", "bytes", "keyspaces", "gaps"],
+        [
+            [b.id, b.time, b.kind, b.rows, b.bytes, ids_text(b.keyspaces), ids_text(b.gaps) if b.gaps else None]
+            for b in backups
+        ],
     )
     if len(ids) > last:
         call.out.note(f"{len(ids):,} backups since {time_text(time_of(ids[0]))}; see --last")
@@ -246,7 +266,10 @@ async def backup_verify(
         call.out.line(problem)
     if problems:
         best = f"the newest intact backup is {intact}" if intact else "no backup is intact"
-        call.out.note(f"{best}; if the cluster runs, take a new one with --full")
+        advice = (
+            "it needs none of these files" if intact == ids[-1] else "if the cluster runs, take a new one with --full"
+        )
+        call.out.note(f"{best}; {advice}")
         return FAILED
     call.out.line(f"intact: {len(ids):,} backups; {ids[-1]} has {sum(keys.values()):,} keys")
     return OK

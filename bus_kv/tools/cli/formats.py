@@ -7,7 +7,7 @@ import json
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import StrEnum
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any, TextIO
@@ -80,10 +80,25 @@ def write_parquet(sink: IO[bytes], batches: Any) -> None:
         raise CommandFailed("UNSUPPORTED", reason) from None
 
 
+class _Spool(SpooledTemporaryFile[bytes]):
+    """Reports a full disk as its own failure, so that nobody takes it for one of the query."""
+
+    def write(self, data: Any) -> int:
+        try:
+            count = super().write(data)
+            self.flush()
+        except OSError as error:
+            with suppress(OSError):
+                self.close()
+            advice = "set TMPDIR to a directory with room for it"
+            raise CommandFailed("FILE", f"cannot store the result: {error.strerror or error}: {advice}") from None
+        return count
+
+
 @contextmanager
 def whole_output() -> Iterator[IO[bytes]]:
     """Yield a file that is copied to stdout if the block succeeds, so that no reader gets a part of a result."""
-    with SpooledTemporaryFile(SPOOLED_BYTES) as spool:
+    with _Spool(SPOOLED_BYTES) as spool:
         yield spool
         spool.seek(0)
         shutil.copyfileobj(spool, sys.stdout.buffer)

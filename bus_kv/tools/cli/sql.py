@@ -6,6 +6,9 @@ import asyncio
 import io
 import json
 import sys
+from contextlib import ExitStack, suppress
+from tempfile import TemporaryDirectory
+from traceback import clear_frames
 from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
@@ -26,7 +29,7 @@ HELD_BYTES_MAX = 512 << 20
 """The memory for the rows of a table or of JSON, which are not streamed."""
 BATCH_ROWS = 1024
 """An Arrow column holds 2 GB, and a value may have a megabyte."""
-INTERRUPT_S = 0.1
+INTERRUPTS = 20
 
 
 async def sql(
@@ -123,25 +126,34 @@ async def _over_backups(
     from bus_kv.tools.backup.sql import BackupQuery  # imported late: DuckDB and pyarrow are slow to load
 
     def run() -> Rows | None:
-        with query.running(text, values) as result:
-            return _collect(result, format, sink)
+        try:
+            with query.running(text, values, spill) as result:
+                return _collect(result, format, sink)
+        except Exception as error:
+            # Arrow may keep the error until the exit, where DuckDB would report the objects in its frames as leaks.
+            clear_frames(error.__traceback__)
+            raise
 
     last, first = backup.moment(at), backup.moment(since, "--since")
     stop_on_sigterm()
-    with backup.opened(location, "choose intact backups with --at and --since") as folder, whole_output() as sink:
+    with ExitStack() as stack:
+        folder = stack.enter_context(backup.opened(location, "choose intact backups with --at and --since"))
         manifest = await in_thread(lambda: folder.find(last))
-        with counting_bar(call, "rows") as show:
-            query = BackupQuery(folder, manifest, first, keyspace, call.out.warning, lambda rows: show(rows, None))
-            running = asyncio.ensure_future(in_thread(run))
-            try:
-                found = await asyncio.shield(running)
-            except asyncio.CancelledError:
-                # DuckDB would abort a process that exits during a query, and leave its temporary files.
-                while not running.done():
-                    query.interrupt()
-                    await asyncio.wait([running], timeout=INTERRUPT_S)
-                running.exception()
-                raise
+        spill, sink = "", stack.enter_context(whole_output())
+        with suppress(OSError):  # on a read-only machine, the query must fit into memory
+            spill = stack.enter_context(TemporaryDirectory(prefix="bus-kv-", ignore_cleanup_errors=True))
+        show = stack.enter_context(counting_bar(call, "rows"))
+        query = BackupQuery(folder, manifest, first, keyspace, call.out.warning, lambda rows: show(rows, None))
+        running = asyncio.ensure_future(in_thread(run))
+        try:
+            found = await asyncio.shield(running)
+        except asyncio.CancelledError:
+            # DuckDB aborts a process that exits during a query, and misses an interrupt before the query begins.
+            for _ in range(INTERRUPTS):
+                query.interrupt()
+                if (await asyncio.wait([running], timeout=0.1))[0]:
+                    break
+            raise
     if found is not None:
         _show(call, found, format)
     call.out.note(f"backup {manifest.id} of {time_text(manifest.time_ms)}")

@@ -125,7 +125,7 @@ async def test_both_views_equal_those_of_the_nodes_after_a_move_and_the_end_of_a
 
 
 async def test_formats_and_parameters_are_those_of_the_cluster(shared: Cluster, kv: Client, space: str, tmp_path: Path):
-    await kv.put_many({"a": '{"status": "paid"}', "b": '{"status": "open"}', "z": b"\xff"}, keyspace=space)
+    await kv.put_many({"a": b'{"status": "paid"}', "b": b'{"status": "open"}', "z": b"\xff"}, keyspace=space)
     options = ("--keyspace", space, "--details", "--history", "all")
     assert (await shared.command("backup", str(tmp_path), *options)).code == 0
     query = "SELECT key, value, time, outcome, [seq] AS l, 1.5 AS d FROM oplog WHERE key_text <> $key ORDER BY key;"
@@ -185,7 +185,7 @@ async def test_a_gap_is_reported_and_the_changes_after_it_are_kept(kv: Client, s
     rows, warnings = await rows_from(tmp_path, CHANGES, "--keyspace", space)
     assert (rows, warnings.count("\n")) == ([["a", "put", "kept"]], 1)
     assert f"may lack changes of keyspace {space}" in warnings
-    assert "reaches back only" in (await rows_from(tmp_path, CHANGES, "--keyspace", short))[1]
+    assert "the nodes had deleted" in (await rows_from(tmp_path, CHANGES, "--keyspace", short))[1]
     assert await rows_from(tmp_path, "SELECT count(*) FROM kv") == ([[2]], "")
 
     await kv.delete_keyspace(short, force=True)
@@ -193,6 +193,9 @@ async def test_a_gap_is_reported_and_the_changes_after_it_are_kept(kv: Client, s
     await back_up(kv, tmp_path, space, full=True, history="none")
     rows, warnings = await rows_from(tmp_path, CHANGES, "--since", second.id)
     assert (rows, "it was deleted" in warnings, "--history none" in warnings) == ([], True, True)
+    assert "it was deleted" in (await rows_from(tmp_path, CHANGES, "--keyspace", short))[1]
+    listed = (await run_module("bus_kv", "backup", "list", str(tmp_path), "--json")).document()["backups"]
+    assert [sorted(backup.get("gaps", [])) for backup in listed] == [[], [space, short], [space, short]]
 
 
 @pytest.mark.slow

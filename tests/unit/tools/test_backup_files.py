@@ -26,8 +26,8 @@ def add(path: Path, *, full: str = "", op: str = "put", key: bytes = b"", expire
         row = BackupRow(key or b"k%d" % number, b"v" if op == "put" else None, op, 1, number, expires_at, time_ms)
         table = table_of_changes(name, [row], operation=[None if op == "purge" else op])
         files = [folder.write_tables(f"data/{run}/{name}.parquet", [table])]
-        chain = (None, id) if last is None or name in full else (last.id, last.keyspaces[name].base)
-        keyspaces[name] = Saved("range", 3, "quorum", 1, [], "", files, *chain, Chain(1, 0, 0))
+        previous, base = (None, id) if last is None or name in full else (last.id, last.keyspaces[name].base)
+        keyspaces[name] = Saved("range", 3, "quorum", 1, [], "", files, previous, base, Chain(1, 0, 0))
     folder.commit(manifest := Manifest(id, time_ms, "0.3.0", keyspaces, last.id if last else None))
     return manifest
 
@@ -95,6 +95,12 @@ async def test_the_start_of_a_chain_is_missed_even_if_it_was_the_oldest_backup(t
     assert f"{first.id}.json is missing" in (await sql(tmp_path, "SELECT count(*) FROM oplog")).err
 
 
+async def test_a_query_warns_if_the_backups_begin_after_its_start(tmp_path: Path):
+    first = add(tmp_path)
+    ran = await sql(tmp_path, "FROM oplog", "--since", "2020-01-01")
+    assert (ran.code, f"begins only with the changes in backup {first.id}" in ran.err) == (0, True)
+
+
 def test_kv_has_the_keys_that_had_not_expired_at_the_backup(tmp_path: Path):
     add(tmp_path, expires_at=FIRST_MS + 1000)
     add(tmp_path, expires_at=FIRST_MS + 1001)
@@ -114,6 +120,7 @@ def test_a_purge_after_a_cut_hides_the_key_and_is_left_to_the_next_backup(tmp_pa
         (["SELECT absent FROM kv"], "SQL_FAILED: Binder Error"),
         (["FROM kv", "--keyspace", "c"], "has no keyspace 'c', only a, b"),
         (["FROM kv", "--at", "2020-01-01"], "they reach from"),
+        (["FROM oplog", "--since", backup_id(0, "0" * 16)], "has no such backup"),
         (["FROM oplog", "--since", "yesterday"], "--since 'yesterday' is not"),
     ],
 )
