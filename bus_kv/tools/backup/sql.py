@@ -148,7 +148,7 @@ def lineage(folder: Folder, backup: Manifest, since: str | int | None, warn: Cal
     """
     ids = folder.ids()
     if isinstance(since, str):
-        after = since if since in ids else folder.find(since).id  # find raises
+        after = since
     else:
         after = max([id for id in ids if since is not None and time_of(id) <= since], default="")
     if after > backup.id:
@@ -163,6 +163,8 @@ def lineage(folder: Folder, backup: Manifest, since: str | int | None, warn: Cal
         if earlier < ids[0] and folder.is_pruned(earlier):
             break
         found.append(folder.manifest(earlier))
+    if after and after not in (earlier, *ids):  # the id of a lost backup is a way around it
+        raise BackupError(f"{folder.name} has no such backup as --since {after}: see `bus-kv backup list`")
     if (since is not None and not after) or (earlier is None and found[-1].id > ids[0]):
         warn(f"oplog begins only with the changes in backup {found[-1].id}")
     return found
