@@ -355,8 +355,9 @@ class NodeMachine(Context):
         before = self.trouble
         self.log_stalled = self.log_stalled if log is None else log
         self.flush_stalled = self.flush_stalled if state is None else state
-        if bool(before) != bool(self.trouble):
+        if before.partition(":")[0] != self.trouble.partition(":")[0]:  # on a full disk the log may follow the state
             self.warn(f"this node {self.trouble or 'can write again'}")
+        if bool(before) != bool(self.trouble):
             self.beat()
 
     # ---- requests to any node: bkv.<verb> ----
