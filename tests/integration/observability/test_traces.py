@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+import socket
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -271,16 +272,19 @@ async def test_a_command_is_traced_when_the_environment_says_so(cluster: Cluster
 async def test_an_unreachable_collector_blocks_no_process(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The collector never answers, and an export would wait for it much longer than this test."""
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "100000")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:9")
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "50")
-    async with cluster_on(nats_url, tmp_path, nodes=1, fresh=True) as cluster:
-        flags = ("--nats", cluster.url, "--root", cluster.root)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        async with cluster_on(nats_url, tmp_path, nodes=1, fresh=True) as cluster:
+            flags = ("--nats", cluster.url, "--root", cluster.root)
+            ran = await run_module("bus_kv", "put", "shell", "1", *flags, fresh=True)
+            code, log = await cluster.stop("n1")
 
-        ran = await run_module("bus_kv", "put", "shell", "1", *flags, deadline_s=25, fresh=True)
-        code, log = await cluster.stop("n1")
-
-        assert (ran.code, ran.err) == (0, "")
-        assert code == 0, log
+    assert (ran.code, ran.err) == (0, "")
+    assert code == 0, log
 
 
 # ---- several groups, and a failover: the last tests, since they change the cluster ----

@@ -13,6 +13,7 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import Forbidden, KeyspaceUnknown
+from bus_kv.knobs import Knobs
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
@@ -88,7 +89,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
 
 
 def connected(cluster: Cluster, name: str) -> bus_kv.Client:
-    return bus_kv.connect(cluster.url, root=ROOT, **tenant(name))
+    return bus_kv.connect(cluster.url, root=ROOT, knobs=Knobs(client_timeout_s=DEADLINE_S), **tenant(name))
 
 
 @asynccontextmanager
