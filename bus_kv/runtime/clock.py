@@ -7,6 +7,7 @@ and the coordinator determines which clocks are right.
 from __future__ import annotations
 
 import time
+from datetime import UTC, datetime
 from functools import partial
 
 UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -14,6 +15,12 @@ UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 uptime_ns = partial(time.clock_gettime_ns, UPTIME_CLOCK)
 """Returns monotonic time in nanoseconds, including time spent suspended."""
+
+
+def time_text(time_ms: int) -> str:
+    """Format milliseconds since the Unix epoch as ISO 8601 in UTC."""
+    time = datetime.fromtimestamp(time_ms / 1000, UTC)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 class Clock:

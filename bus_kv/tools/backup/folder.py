@@ -171,10 +171,6 @@ def time_of(id: str) -> int:
     return round(datetime.fromisoformat(id.partition("-")[0]).timestamp() * 1000)
 
 
-def shown_time(time_ms: int) -> str:
-    return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-
-
 def run_of(id: str) -> str:
     return id.partition("-")[2]
 

@@ -12,10 +12,11 @@ import pyarrow.compute as pc
 
 from bus_kv.errors import SqlFailed
 from bus_kv.protocol.sql import DATA_VIEWS, Condition, Parameters
+from bus_kv.runtime.clock import time_text
 from bus_kv.sql.check import check
 from bus_kv.sql.result import ERRORS, QueryResult, as_failure
 from bus_kv.sql.views import connect
-from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, shown_time, time_of
+from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, time_of
 from bus_kv.tools.backup.state import chains, require_keyspaces, state, without
 
 VIEWS = {name: DATA_VIEWS[name] for name in ("kv", "oplog")}
@@ -83,8 +84,8 @@ class BackupQuery:
 
     def _warn_of_gaps(self) -> None:
         found = [
-            f"oplog may lack changes of keyspace {name} between {shown_time(time_of(backup.follows))} and "
-            f"{shown_time(backup.time_ms)}: {reason}"
+            f"oplog may lack changes of keyspace {name} between {time_text(time_of(backup.follows))} and "
+            f"{time_text(backup.time_ms)}: {reason}"
             for backup in self._lineage
             for name, reason in backup.gaps.items()
             if backup.follows and any(chosen <= {None, name} for chosen in self._oplog_scans)

@@ -23,6 +23,7 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, joined, point_at
+from bus_kv.runtime.clock import time_text
 from bus_kv.tools.backup.export import export, keep_cut, refresh_scans, refreshed
 from bus_kv.tools.backup.folder import (
     DETAILS,
@@ -34,7 +35,6 @@ from bus_kv.tools.backup.folder import (
     Manifest,
     Saved,
     backup_id,
-    shown_time,
     table_of_changes,
     table_of_records,
     time_of,
@@ -231,7 +231,7 @@ class Backup:
                     raise
                 since, reason = error.cursor, error.message.rpartition(": ")[0].partition("; ")[0]
                 if (until_ms := error.detail.get("since")) is not None:
-                    reason = f"the nodes had deleted its changes up to {shown_time(until_ms)}"
+                    reason = f"the nodes had deleted its changes up to {time_text(until_ms)}"
                 stream.gap = stream.gap or reason
         await self._write(stream.history)
 

@@ -21,10 +21,11 @@ from msgspec import Struct
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.codec import unshaped
+from bus_kv.runtime.clock import time_text
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, in_thread, is_confirmed, stop_on_sigterm
 from bus_kv.tools.cli.data import duration_ms
-from bus_kv.tools.cli.output import ids_text, time_text
+from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.progress import counting_bar
 
 if TYPE_CHECKING:

@@ -25,11 +25,12 @@ from bus_kv.protocol.admin_replies import (
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
 from bus_kv.protocol.status import FORBIDDEN_TROUBLE, PAYLOAD_REASON, SUBSCRIPTIONS_WARNING, ClusterStats, Health
+from bus_kv.runtime.clock import time_text
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli import zone_checks
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.tools.cli.finding import Finding
-from bus_kv.tools.cli.output import ids_text, time_text
+from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.upgrade import summary_of
 from bus_kv.tools.cli.zone_checks import NodeContact
 

@@ -12,9 +12,9 @@ import typer
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.messages.events import OperationRecord, Timeline
+from bus_kv.runtime.clock import time_text
 from bus_kv.tools.cli.admin import ShardOrGroup, whole_group
 from bus_kv.tools.cli.command import Call, CommandFailed
-from bus_kv.tools.cli.output import time_text
 from bus_kv.tools.cli.progress import operations_of
 
 BAR_CHARS = 20

@@ -6,7 +6,6 @@ import json
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
-from datetime import UTC, datetime
 from typing import Any
 
 from msgspec import Struct
@@ -155,9 +154,3 @@ def ids_text(ids: list[str], count: int | None = None) -> str:
     count = count or len(ids)
     more = f" and {count - _IDS_MAX:,} more" if count > _IDS_MAX else ""
     return ", ".join(ids[:_IDS_MAX]) + more
-
-
-def time_text(time_ms: int) -> str:
-    """Format milliseconds since the Unix epoch as ISO 8601 in UTC."""
-    time = datetime.fromtimestamp(time_ms / 1000, UTC)
-    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

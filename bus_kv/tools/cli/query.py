@@ -19,11 +19,11 @@ from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.requests import given
 from bus_kv.protocol.watch import FROM_BEGINNING
-from bus_kv.runtime.clock import Clock
+from bus_kv.runtime.clock import Clock, time_text
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
-from bus_kv.tools.cli.output import bytes_text, time_text, version_text
+from bus_kv.tools.cli.output import bytes_text, version_text
 from bus_kv.tools.cli.watch import PATIENCE_S, next_changes
 
 HISTORY_LIMIT_DEFAULT = 100

@@ -16,10 +16,10 @@ import typer
 from bus_kv.client.results import Rows
 from bus_kv.errors import SqlFailed
 from bus_kv.protocol.sql import Parameters, parse_parameters
+from bus_kv.runtime.clock import time_text
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import Call, UsageError, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.formats import OutputFormat, whole_output, write_csv, write_parquet, write_table
-from bus_kv.tools.cli.output import time_text
 from bus_kv.tools.cli.progress import counting_bar
 
 if TYPE_CHECKING:

@@ -7,7 +7,8 @@ import duckdb
 import pytest
 
 from bus_kv.client.queries import SCAN, count_pages, pages
-from bus_kv.tools.cli.output import cell_text, time_text
+from bus_kv.runtime.clock import time_text
+from bus_kv.tools.cli.output import cell_text
 from bus_kv.tools.cli.query import COLUMNS, conditions, literal, select
 
 NOW_MS = 1_700_000_000_000
