@@ -128,8 +128,9 @@ async def backup_create(
     task = stop_on_sigterm()
     with opened(location) as folder:
         begin = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history.value)
-        if history is PastChanges.ALL and len(await in_thread(folder.ids)) > 0:
-            call.out.warning(f"--history all has no effect, because {folder.name} has backups: it needs a new folder")
+        with suppress(BackupError):  # the backup reports it, and --every must outlast it
+            if history is PastChanges.ALL and len(await in_thread(folder.ids)) > 0:
+                call.out.warning(f"--history all has no effect, because {folder.name} has backups: use a new folder")
         if every is None:
             await _back_up(call, folder, begin, keyspace or [], full, keep)
             return
