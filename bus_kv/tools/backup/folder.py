@@ -139,16 +139,16 @@ class Manifest:
 def table_of_records(keyspace: str, records: Any) -> Any:
     """Return the rows of a file for a table of an export."""
     added = {"keyspace": pa.repeat(keyspace, records.num_rows), "op": pa.repeat("put", records.num_rows)}
-    return _completed({name: records[name] for name in records.column_names} | added, records.num_rows)
+    return _with_all_columns({name: records[name] for name in records.column_names} | added, records.num_rows)
 
 
 def table_of_changes(keyspace: str, rows: Sequence[BackupRow], **details: Sequence[str | None]) -> Any:
     """Return the rows of a file. The keywords are columns of DETAILS."""
     columns = dict(zip(BackupRow._fields, zip(*rows, strict=True), strict=False))
-    return _completed({"keyspace": [keyspace] * len(rows), **columns, **details}, len(rows))
+    return _with_all_columns({"keyspace": [keyspace] * len(rows), **columns, **details}, len(rows))
 
 
-def _completed(columns: dict[str, Any], count: int) -> Any:
+def _with_all_columns(columns: dict[str, Any], count: int) -> Any:
     return pa.table(
         [columns[c.name] if c.name in columns else pa.nulls(count, c.type) for c in _SCHEMA], schema=_SCHEMA
     )
@@ -235,7 +235,7 @@ class Folder:
             with suppress(Damaged):
                 self.manifest(id)
 
-        for _ in _ahead(load, ids):
+        for _ in _read_ahead(load, ids):
             pass
 
     def is_pruned(self, id: str) -> bool:
@@ -300,7 +300,7 @@ class Folder:
             with self._failing(f"decode {file.path}"):
                 return pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(columns, use_threads=False)
 
-        return _ahead(read, files)
+        return _read_ahead(read, files)
 
     # ---- deletion ----
 
@@ -379,7 +379,7 @@ class Folder:
             raise BackupError(f"{self.name}: cannot {action}: {reason}: {advice}") from None
 
 
-def _ahead(read: Callable[[_Item], _Read], items: Iterable[_Item]) -> Iterator[_Read]:
+def _read_ahead(read: Callable[[_Item], _Read], items: Iterable[_Item]) -> Iterator[_Read]:
     """Like `map`, with up to READ_AHEAD calls in threads."""
     pool, pending = ThreadPoolExecutor(READ_AHEAD), deque[Future[_Read]]()
     try:

@@ -127,18 +127,18 @@ async def backup_create(
         raise UsageError("--every must be more than 0")
     task = stop_on_sigterm()
     with opened(location) as folder:
-        begin = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history.value)
+        new_backup = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history.value)
         with suppress(BackupError):  # the backup reports it, and --every must outlast it
             if history is PastChanges.ALL and len(await in_thread(folder.ids)) > 0:
                 call.out.warning(f"--history all has no effect, because {folder.name} has backups: use a new folder")
         if every is None:
-            await _back_up(call, folder, begin, keyspace or [], full, keep)
+            await _back_up(call, folder, new_backup, keyspace or [], full, keep)
             return
         with suppress(asyncio.CancelledError):  # a signal is the normal end
             while True:
                 started_s, pause_s = time.monotonic(), every / 1000
                 try:
-                    await _back_up(call, folder, begin, keyspace or [], full, keep)
+                    await _back_up(call, folder, new_backup, keyspace or [], full, keep)
                     full = False
                 except (BusKVError, BackupError, CommandFailed) as error:
                     reason = str(getattr(error, "message", error)).removesuffix("; send it again")
@@ -150,7 +150,12 @@ async def backup_create(
 
 
 async def _back_up(
-    call: Call, folder: Folder, begin: Callable[[Client], Backup], keyspaces: list[str], full: bool, keep_ms: int | None
+    call: Call,
+    folder: Folder,
+    new_backup: Callable[[Client], Backup],
+    keyspaces: list[str],
+    full: bool,
+    keep_ms: int | None,
 ) -> None:
     from bus_kv.tools.backup.folder import BackupError
     from bus_kv.tools.backup.history import prune
@@ -163,7 +168,7 @@ async def _back_up(
             call.out.warning(f"no old backup is deleted: {error}")
 
     async def take(db: Client) -> Manifest:
-        backup = begin(db)
+        backup = new_backup(db)
         in_full = await backup.plan(keyspaces, full=full)
         shards = {s.id for s in (await db.map()).shards if s.keyspace in in_full}
         keys = sum(s.keys or 0 for s in (await db.stats()).shards if s.id in shards)
