@@ -186,6 +186,21 @@ class Knobs(InternalKnobs):
     snapshot_bytes_per_s: int = 32 << 20
     """Rate limit of a learner that fetches a snapshot."""
 
+    # ---- For operators: autoscaling ----
+
+    scale_cpu: float = 0.5
+    """The cluster wants enough nodes for their serving threads to average this fraction of a core."""
+    scale_disk: float = 0.5
+    """The cluster wants enough nodes for their data to fill this fraction of their disks."""
+    scale_up_after_s: float = 300.0
+    """How long more nodes must be needed before the cluster wants them."""
+    scale_down_after_s: float = 3600.0
+    """How long fewer nodes must be enough before the last one is drained."""
+    scale_settle_s: float = 120.0
+    """A node gets replicas when it has been wanted this long. The autoscaler must not act on an older number."""
+    scale_stop_wait_s: float = 900.0
+    """A drained node that the autoscaler has not stopped after this long returns to service."""
+
     # ---- For operators: memory and disk of a node ----
 
     memory_mb: int = 0

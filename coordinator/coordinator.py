@@ -29,6 +29,7 @@ from coordinator.admin.recovery import collect_maps, finish_restore, map_to_rest
 from coordinator.admin.upgrade import Coordinators
 from coordinator.admin.verbs import PENDING_MAX, STORE_VERBS, WAIT_NS, Admin
 from coordinator.balance.balancer import AutoBalancer, with_balance
+from coordinator.balance.capacity import is_surplus, observe_demand, with_autoscaling
 from coordinator.balance.nodes import ended_moves
 from coordinator.balance.shards import with_factors
 from coordinator.context import CoordinatorConfig, CoordinatorContext
@@ -97,6 +98,14 @@ class CoordinatorMachine:
     @property
     def has_admin_requests(self) -> bool:
         return self._admin.next_ns() < NEVER_NS
+
+    def wanted_nodes(self, now_ns: int) -> int | None:
+        """Return the number for an autoscaler. Return None if autoscaling is off, or the map may be outdated (A3)."""
+        map, view = self.map, self._view
+        if map is None or map.autoscaling is None or self.lease.why_not_ready(now_ns):
+            return None
+        # Only a heartbeat can show that the store has lost changes (R10).
+        return map.autoscaling.wanted if view.beats and not view.is_behind(map) else None
 
     def start(self, now_ns: int) -> None:
         self._context.now_ns = now_ns
@@ -353,6 +362,7 @@ class CoordinatorMachine:
         collect_maps(context, self._monitor.poll)
         self.set_max_payload(self._coordinators.max_payload_bytes)
         self._balancer.on_tick(self.map, now_ns)
+        observe_demand(self.map or ShardMap(), self._view, now_ns)
         below = groups_below_floor(self.map, self._view) if self.map else []
         self._view.work.delays.observe("below floor", below, self.knobs.refill_wait_s)
         self._coordinators.on_tick()
@@ -418,6 +428,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
     map = with_confirmed_ranges(map, view)
     map = with_finished_hand_overs(map, view)
     map = without_unused(map, view)
+    map = with_autoscaling(map, view)
     if map is old:
         return old
     map = with_write_quorums(old, map)
@@ -465,7 +476,7 @@ def _next_nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
             continue  # it was removed or never joined
         state = NodeState.DOWN if id in view.down else NodeState.UP
         was_drained = known is not None and known.state in (NodeState.DRAINING, NodeState.DRAINED)
-        if view.requests.drains.get(id, was_drained):
+        if view.requests.drains.get(id, was_drained) or is_surplus(id, old):
             state = NodeState.DRAINING if id in used else NodeState.DRAINED
         ahead_ms = view.clocks.off.get(id, 0)
         if known is not None and known.clock_ahead_ms and ahead_ms:

@@ -67,7 +67,7 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
         store=store,
         trace=span_exporter(source),
     )
-    read = partial(_readings, machine, driver)
+    read = partial(_readings, machine, driver, clock)
 
     async def why_not_ready() -> list[str]:
         return ["it is stopping"] if stop.is_set() else machine.lease.why_not_ready(clock.now_ns())
@@ -137,12 +137,14 @@ async def _warn_of_one_replica(store: MapStore) -> None:
         await asyncio.sleep(REPLICAS_CHECK_S)
 
 
-def _readings(machine: CoordinatorMachine, driver: Driver) -> Iterator[Reading]:
+def _readings(machine: CoordinatorMachine, driver: Driver, clock: Clock) -> Iterator[Reading]:
     """Yield the current value of every metric."""
     operations, is_active = machine.operations, machine.lease.active
     yield from common(driver, machine.dropped)
     yield from requests({"admin": machine.endpoint})
     yield c.ACTIVE, int(is_active), ()
+    if wanted := machine.wanted_nodes(clock.now_ns()):
+        yield c.NODES_WANTED, wanted, ()
     for phase, durations in operations.failover_durations.items():
         yield c.FAILOVER_DURATION, durations, (phase,)
     for kind in KINDS:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from math import exp
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
@@ -21,7 +22,17 @@ from bus_kv.protocol.shard_map import Group, GroupState, Member, Shard, ShardMap
 Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
 """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
 
-Condition: TypeAlias = Literal["hot shard", "small shards", "busy group", "spare group", "below floor"]
+Condition: TypeAlias = Literal[
+    "hot shard",
+    "small shards",
+    "busy group",
+    "spare group",
+    "below floor",
+    "needed nodes",
+    "enough nodes",
+    "announced nodes",
+    "unstopped nodes",
+]
 Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again", "return"]
 ALL_MEMBERS_NS = SECOND_NS
 """How long a gain waits for all members of the taker before a majority is enough (H4)."""
@@ -98,6 +109,18 @@ class Delays:
 
     def allows(self, action: Action, shard: str) -> bool:
         return (action, shard) not in self._blocked_ns
+
+
+@dataclass(slots=True)
+class Average:
+    """An exponential moving average. It starts anew after a pause that is much longer than its window."""
+
+    value: float = 0.0
+    at_ns: int = 0
+
+    def add(self, sample: float, now_ns: int, window_s: float) -> None:
+        kept = exp((self.at_ns - now_ns) / max(window_s * SECOND_NS, 1))
+        self.value, self.at_ns = kept * self.value + (1 - kept) * sample, now_ns
 
 
 @dataclass(slots=True)
@@ -295,6 +318,8 @@ class Work:
     hand_overs: dict[tuple[Any, ...], HandOverProgress] = field(default_factory=dict)
     """The hand-overs that this coordinator is driving, by `hand_over_key`."""
     delays: Delays = field(default_factory=Delays)
+    cores: Average = field(default_factory=Average)
+    """The CPU use of the serving threads of all nodes, while autoscaling is on."""
     has_room: bool = True
     """Whether the map is small enough for automatic splits."""
     balanced_version: int | None = None

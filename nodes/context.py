@@ -54,6 +54,8 @@ class NodeConfig:
     """Returns the system clock in milliseconds, for heartbeats and for the start of an epoch."""
     cpu: Callable[[], tuple[float, float]] = lambda: (0, 0)
     """Returns `Heartbeat.cpu` and `Heartbeat.idle_cores`."""
+    disk: Callable[[], float] = float
+    """Returns `Heartbeat.disk`."""
     usage: Callable[[], Mapping[str, object]] = dict
     """Returns the process's use of CPU, memory and disk, for the verb `samples`."""
     forbidden: Callable[[], str] = str

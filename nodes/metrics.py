@@ -71,6 +71,15 @@ def usage(data: Path) -> dict[str, float]:
     }
 
 
+def disk_fraction(data: Path, reusable_bytes: int) -> float:
+    """Return `Heartbeat.disk`. A file keeps its size after data has left, so its `reusable_bytes` count as free."""
+    try:
+        own = sum([file.stat().st_size for file in data.iterdir()])
+        return round(max(own - reusable_bytes, 0) / (own + shutil.disk_usage(data).free or 1), 3)
+    except OSError:
+        return 0  # a file has just been deleted, or the writes will report the disk's failure
+
+
 SAMPLE_S = 1.0
 """Shortest sampling interval. The kernel counts in hundredths of a second, so shorter samples are noisy."""
 

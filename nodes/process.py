@@ -38,7 +38,7 @@ from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
 from nodes.groups.hand_over import lacks_part
 from nodes.kv.store import Recovered
-from nodes.metrics import CpuMeter, readings, usage
+from nodes.metrics import CpuMeter, disk_fraction, readings, usage
 from nodes.node import NodeMachine
 from nodes.storage.log import DiskError, NodeLog
 from nodes.storage.state.file import STATE_NAME, set_aside
@@ -132,6 +132,7 @@ class NodeProcess:
             weight=options.weight,
             clock=system_ms,
             cpu=CpuMeter().read,
+            disk=lambda: disk_fraction(options.data, self._state.reusable_bytes),
             usage=lambda: {**usage(options.data), "nats": self._bus.peer()},
             forbidden=lambda: self._bus.forbidden() or self._requests.forbidden(),
             is_connected=lambda: self._bus.is_connected and self._requests.is_connected,

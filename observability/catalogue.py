@@ -102,6 +102,12 @@ DISK_FREE = Metric("bus_kv.disk.free", GAUGE, "By", "free space on the data dire
 # ---- coordinators ----
 
 ACTIVE = Metric("bus_kv.coordinator.active", GAUGE, "1", "1 on the coordinator that holds the lease, else 0")
+NODES_WANTED = Metric(
+    "bus_kv.nodes.wanted",
+    GAUGE,
+    "{node}",
+    "the nodes that an autoscaler should run; only on the active coordinator, and only with the setting `autoscale`",
+)
 FAILOVER_DURATION = Metric(
     "bus_kv.failover.duration",
     HISTOGRAM,

@@ -245,8 +245,6 @@ class LocalCluster:
         _check_id(id)
         if id in self.pids:
             raise ClusterError(f"process {id} already exists: choose another id")
-        self.node_ids.append(id)
-        self.children[id] = self._child(id)
 
         async def find_problem(db: Client) -> str:
             up = [node.id for node in (await db.map()).nodes if node.state == "up"]
@@ -262,13 +260,24 @@ class LocalCluster:
             return ""
 
         try:
-            await self.children[id].start()
+            await self.start_node(id)
             await self._until_complete(find_problem, [id], HEALTHY_DEADLINE_S)
         except BaseException:
             await self.children.pop(id).kill()
             self.node_ids.remove(id)
             raise
         return id
+
+    async def start_node(self, id: str) -> None:
+        """Start a node that the cluster does not have yet. Unlike `add_node`, do not wait for it."""
+        self.node_ids.append(id)
+        self.children[id] = self._child(id)
+        await self.children[id].start()
+
+    async def stop_node(self, id: str) -> None:
+        """Shut a node down and forget it. Drain it first. Its data directory is kept."""
+        self.node_ids.remove(id)
+        await self.children.pop(id).stop()
 
     async def kill(self, id: str) -> None:
         """Kill a process with SIGKILL to simulate a crash. `id` is one of the names in `pids`."""

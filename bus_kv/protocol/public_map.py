@@ -7,6 +7,7 @@ from typing import Literal, TypedDict
 
 from msgspec import Struct
 
+from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.codec import Count, Id, shaped
 
 ShardStatus = Literal["active", "recovering", "frozen"]
@@ -113,9 +114,10 @@ class PublicMap(Struct, omit_defaults=True):
     groups: list[PublicGroup]
     shards: list[PublicShard]
     nodes: list[PublicNode]
-    settings: dict[str, bool | int | float | list[str]] = {}
+    settings: dict[str, bool | int | float | str | list[str]] = {}
     """The cluster's settings, by their names in `bus-kv config`. Empty before the first layout."""
     staged: dict[str, PublicStaging] = {}
+    autoscaling: Autoscaling | None = None
 
     @property
     def visible_keyspaces(self) -> list[str]:

@@ -5,6 +5,8 @@ from typing import Annotated, NamedTuple, get_args
 
 from msgspec import Meta
 
+from bus_kv.protocol.autoscaling import NODES_MAX, RANGE_PATTERN
+
 GROUPS_MAX = 64
 ROUND_TRIP_MS_MAX = 250
 PRIMARY_ZONES_MAX = 16
@@ -103,8 +105,16 @@ class Settings:
             "group has a healthy member, even if auto_balance is off, but not if auto_failover is.",
         ),
     ] = ()
+    autoscale: Annotated[
+        str,
+        Setting(
+            Meta(pattern=RANGE_PATTERN, description=f"the least and the most nodes, up to {NODES_MAX}, such as 3:9"),
+            "the least and the most nodes, such as 3:9. The coordinator then says how many nodes it wants, and drains "
+            "a node before it wants one less. An autoscaler has to start and stop them.",
+        ),
+    ] = ""
 
-    def public(self) -> dict[str, bool | int | float | list[str]]:
+    def public(self) -> dict[str, bool | int | float | str | list[str]]:
         """Return the settings as clients see them."""
         return {**asdict(self), "primary_zones": [*self.primary_zones]}
 

@@ -23,6 +23,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
 from bus_kv.knobs import MILLISECOND_NS, REPLICATION_FACTOR_MAX, TTL_MS_MAX, Knobs
+from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped, unshaped
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
 from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
@@ -353,6 +354,7 @@ class ShardMap:
     """The format that all processes write (format.py). It never falls (V2)."""
     cluster: Text = ""
     """The cluster's random id, from its first group on. It never changes (I7). The public map lacks it."""
+    autoscaling: Autoscaling | None = None
 
     def __post_init__(self) -> None:
         if type(self.shards) is not _Shards:
@@ -497,6 +499,7 @@ class ShardMap:
             nodes=[public_node(self.nodes[id]) for id in sorted(self.nodes)],
             settings=self.settings.public() if self.settings else {},
             staged={n: PublicStaging(s.target, s.since_ms, bool(s.reveal)) for n, s in sorted(self.staged.items())},
+            autoscaling=self.autoscaling,
         )
 
     def public_shards(self, shards: Iterable[Shard]) -> list[PublicShard]:
@@ -635,6 +638,7 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "lost_epochs": new.lost_epochs,
         "merged": None if old.merged == new.merged else new.merged,
         "was": None if old.was == new.was else [*map(asdict, new.was)],
+        "autoscaling": new.autoscaling and asdict(new.autoscaling),
     }
 
 
@@ -670,6 +674,7 @@ def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "lost_epochs": new.lost_epochs,
         "merged": new.merged,
         "was": [{**asdict(r), "start": _text(r.start), "end": _text(r.end)} for r in new.was],
+        "autoscaling": new.autoscaling and asdict(new.autoscaling),
     }
 
 

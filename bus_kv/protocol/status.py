@@ -96,6 +96,10 @@ class NodeStats(Struct):
     version: str | None
     replicas: int
     operations: int | None
+    cpu: float | None = None
+    """Fraction of a core that its serving thread uses."""
+    disk: float | None = None
+    """Fraction that its data fills of the space that it could use."""
 
 
 class Suspect(Struct):

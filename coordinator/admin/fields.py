@@ -8,6 +8,7 @@ from msgspec import UNSET
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
 from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, KeyspaceSettings
+from bus_kv.protocol.autoscaling import AUTOSCALE_FORMAT, node_range, place_of
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.format import require_format
 from bus_kv.protocol.public_map import LIMITS, LIMITS_FORMAT
@@ -77,6 +78,20 @@ def check_primary_zones(zones: tuple[str, ...], map: ShardMap) -> None:
         raise MalformedRequest(f"primary_zones has {repeated[0]!r} more than once: name each zone once, best first")
     if zones:
         require_format(map.format, PRIMARY_ZONES_FORMAT, "primary_zones")
+
+
+def check_autoscale(text: str, map: ShardMap) -> None:
+    """Refuse autoscaling if an autoscaler could not tell from a number which nodes to run."""
+    if not text:
+        return
+    if node_range(text) is None:
+        raise MalformedRequest(f"autoscale is {text}: name the least nodes first, and then the most")
+    require_format(map.format, AUTOSCALE_FORMAT, "autoscale")
+    if map.autoscaling is None and sorted([place_of(id) for id in map.nodes]) != [*range(1, len(map.nodes) + 1)]:
+        raise PreconditionFailed(
+            "autoscale needs the nodes n1, n2, … or NAME-0, NAME-1, … without a gap, but they are "
+            f"{', '.join(sorted(map.nodes)[:20])}: start the missing ones, and drain and remove the others"
+        )
 
 
 # ---- bounds of new shards ----

@@ -402,10 +402,13 @@ def _trace(name: str, attributes: Mapping[str, object], record: OperationRecord,
 
 
 def _changes(old: ShardMap, new: ShardMap) -> list[str]:
-    """Describe changed nodes, removed shards, restored keyspaces, and changed memberships."""
+    """Describe changed and wanted nodes, removed shards, restored keyspaces, and changed memberships."""
     known = {id: node.state for id, node in old.nodes.items()}
     changes = [f"node {id} is {n.state}" for id, n in new.nodes.items() if known.get(id) != n.state]
     changes += [f"node {id} is removed" for id in known if id not in new.nodes]
+    before, now = old.autoscaling, new.autoscaling
+    if now and not (before and (before.wanted, before.reason) == (now.wanted, now.reason)):
+        changes.append(f"{now.wanted} nodes are wanted: {now.reason}")
     for id in () if old.shards is new.shards else sorted(old.shards.keys() - new.shards.keys()):
         heir = new.merged.get(id)
         changes.append(f"shard {id} is {f'merged into {heir}' if heir else 'deleted'}")

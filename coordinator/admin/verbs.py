@@ -30,6 +30,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import admin, shard_map
 from bus_kv.protocol.admin_replies import SplitShards, StoreCheck
+from bus_kv.protocol.autoscaling import place_of
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
 from bus_kv.protocol.messages.base import Ask, Refused
@@ -46,6 +47,7 @@ from coordinator.admin.operations import Operations
 from coordinator.admin.recovery import Recovery
 from coordinator.admin.upgrade import has_heard_all, upgrade_status, with_newest_format
 from coordinator.balance.balancer import rebalance_plan
+from coordinator.balance.capacity import is_surplus
 from coordinator.balance.shards import expedite_spare_groups, pinned_shards
 from coordinator.groups.roles import is_stopped
 from coordinator.shards import layout
@@ -288,7 +290,13 @@ class Admin:
         return self._want_drained(node, True)
 
     def _undrain(self, request: admin.AboutNode, map: ShardMap) -> Check:
-        return self._want_drained(fields.named_node(request.node, map).id, False)
+        node = fields.named_node(request.node, map).id
+        if is_surplus(node, map):
+            raise PreconditionFailed(
+                f"the autoscaler may stop node {node}: to keep it, raise the least nodes to {place_of(node)} with "
+                "`bus-kv config set autoscale`"
+            )
+        return self._want_drained(node, False)
 
     def _want_drained(self, node: str, is_wanted: bool) -> Check:
         self._want(self._view.requests.drains, node, is_wanted)
@@ -375,6 +383,7 @@ class Admin:
         name = request.keyspace
         given = {setting: value for setting in CLUSTER_SETTINGS if (value := getattr(request, setting)) is not UNSET}
         fields.check_primary_zones(given.get("primary_zones", ()), map)
+        fields.check_autoscale(given.get("autoscale", ""), map)
 
         def change(old: ShardMap) -> ShardMap:
             cluster = replace(settings_of(old, self._view.knobs), **given)

@@ -188,6 +188,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         groups=[_report(replica, node.map) for replica in replicas],
         cpu=cpu,
         idle_cores=idle_cores,
+        disk=config.disk(),
         leaving=node.is_leaving,
         cluster=node.map.cluster,
         forbidden=config.forbidden(),

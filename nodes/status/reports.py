@@ -222,6 +222,8 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
         version=beat.version if beat else None,
         replicas=replicas,
         operations=sum(s.operations for s in beat.groups) if beat else None,
+        cpu=beat.cpu if beat else None,
+        disk=beat.disk if beat else None,
     )
 
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import shard_map
+from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.codec import Count, Id, Position, Text, decode_body, shaped
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.settings import Settings
@@ -39,6 +40,7 @@ class MapDelta(Struct):
     merged: dict[Id, Id] | None
     was: list[DeletedRange] | None
     """This and `merged` are None if they have not changed."""
+    autoscaling: Autoscaling | None = None
 
 
 def decode_delta(body: bytes) -> MapDelta:
@@ -77,6 +79,7 @@ def apply_delta(old: ShardMap, change: MapDelta) -> ShardMap | None:
         was=old.was if change.was is None else tuple(change.was),
         format=change.format,
         cluster=change.cluster,
+        autoscaling=change.autoscaling,
     )
     try:
         return shard_map.checked_map(new)

@@ -113,7 +113,7 @@ def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
     value = settings.get(name)
     if name == "min_copies" and value is None:
         return f"{majority(settings['replication_factor'])} (a majority)"
-    if name in LIMITS and value is None:
+    if (name in LIMITS and value is None) or value == "":
         return "none"
     if isinstance(value, list):
         return ",".join(value) or "none"
@@ -154,6 +154,7 @@ async def config_set(
     - `bus-kv config set replication_factor 5 --keyspace default`
     - `bus-kv config set groups 3`
     - `bus-kv config set primary_zones eu,us`
+    - `bus-kv config set autoscale 3:9`
     """
     settings = await call.admin("config", {"keyspace": keyspace, str(name): _parse_setting(name, value)})
     call.out.document(settings)
@@ -174,7 +175,7 @@ async def _warn_of_empty_zones(call: Call, zones: list[str]) -> None:
 def _setting_help(name: str) -> str:
     (kind, setting), default = CLUSTER_SETTINGS[name], getattr(settings_of(ShardMap(), Knobs()), name)
     values = " (on, off)" if kind is bool else f" (default {default:g})" if default else ""
-    values = " (a list, or none)" if get_origin(kind) is tuple else values
+    values = " (a list, or none)" if get_origin(kind) is tuple else " (LEAST:MOST, or none)" if kind is str else values
     line = f"- {name}{values}: {setting.help}"
     return textwrap.fill(line, 116, initial_indent=" " * 4, subsequent_indent=" " * 6)
 
@@ -192,6 +193,8 @@ def _parse_setting(name: str, text: str) -> str | float | bool | list[str] | Non
         if text not in [*Level]:
             raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
         return text
+    if kind is str:
+        return "" if text == "none" else text
     if get_origin(kind) is tuple:
         return [] if text == "none" else [item.strip() for item in text.split(",")]
     if kind is bool:

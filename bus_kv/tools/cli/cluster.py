@@ -15,16 +15,20 @@ _NUMBERS = ("keys", "bytes", "load")
 
 
 async def status(call: Call) -> None:
-    """Show the health and size of the cluster, and the groups that need attention.
+    """Show the health and size of the cluster, the groups that need attention, and the wanted nodes.
 
     - `bus-kv status`
     - `bus-kv status --json`
     """
-    health, stats = await call.with_client(_health_and_stats)
-    call.out.document({"health": health, "stats": stats})
+    health, stats, map = await call.with_client(_health_stats_and_map)
+    call.out.document({"health": health, "stats": stats, "autoscaling": map.autoscaling})
     call.out.line(f"{health.status}: {'; '.join(health.reasons) or 'every shard is served'}")
     for warning in health.warnings:
         call.out.line(f"warning: {warning}")
+    if scaling := map.autoscaling:
+        cores, fullest = sum([n.cpu or 0 for n in stats.nodes]), max([n.disk or 0 for n in stats.nodes])
+        call.out.line(f"autoscale {map.settings['autoscale']} wants {scaling.wanted} nodes: {scaling.reason}")
+        call.out.line(f"the nodes serve with {cores:.1f} cores, and the fullest disk is {fullest:.0%} full")
     counts = stats.total_nodes, stats.healthy_nodes, stats.total_groups, stats.total_shards, stats.keys, stats.bytes
     columns = ["nodes", "healthy", "groups", "shards", "keys", "bytes", "map version", "latency ms"]
     call.out.table(columns, [[*counts, stats.map_version, stats.average_latency_ms]])
@@ -34,8 +38,8 @@ async def status(call: Call) -> None:
         call.out.line(f"suspected: {suspect.node}, by {suspect.by} {ago_s:,.1f} s ago: {suspect.reason}")
 
 
-async def _health_and_stats(db: Client) -> tuple[Health, ClusterStats]:
-    return await db.health(), await db.stats()
+async def _health_stats_and_map(db: Client) -> tuple[Health, ClusterStats, PublicMap]:
+    return await db.health(), await db.stats(), await db.map(cached=True)
 
 
 def _show_replicas(call: Call, groups: list[GroupStats]) -> None:

@@ -12,11 +12,15 @@ from typing import Annotated, NoReturn
 
 import typer
 
+from bus_kv.errors import BusKVError
+from bus_kv.knobs import Knobs
+from bus_kv.local.autoscaler import QUICK_KNOBS, obey_wanted_nodes, set_autoscale
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.nats_program import find_nats_cli, get_nats_server
 from bus_kv.local.nats_server import is_free_port, next_free_port
 from bus_kv.local.processes import module_argv, module_env
 from bus_kv.local.regions import RegionalCluster
+from bus_kv.protocol.autoscaling import node_range
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, UsageError, in_thread
 from bus_kv.tools.cli.jaeger import ENDPOINT, running_jaeger
@@ -28,6 +32,7 @@ METRICS_PORT = typer.Option(
     envvar="BUS_KV_METRICS_PORT", min=1, max=65_000, help="Prometheus port of c1; n1, n2, … use the following ports"
 )
 REGIONS = typer.Option(metavar="A,B,C", help="spread the cluster over three regions, 30, 60 and 80 ms apart")
+AUTOSCALE = typer.Option(metavar="LEAST:MOST", help="start and stop nodes as the load needs them, instead of --nodes")
 
 
 async def up(
@@ -39,6 +44,7 @@ async def up(
     traces: Annotated[bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")] = False,
     console: Annotated[bool, typer.Option(help="serve the console on loopback")] = True,
     regions: Annotated[str | None, REGIONS] = None,
+    autoscale: Annotated[str, AUTOSCALE] = "",
 ) -> None:
     """Run a development cluster in the foreground: nats-server, a coordinator, nodes and the console.
 
@@ -49,20 +55,28 @@ async def up(
     With --regions, each region has its own NATS servers and a coordinator, and its clients use the next free port.
     `bus-kv links cut` cuts a region off. See docs/how-to/regions.md.
 
+    With --autoscale, the cluster grows after seconds of load, and shrinks half a minute after it. See
+    docs/how-to/autoscale.md.
+
     - `bus-kv up`
     - `bus-kv up --nodes 1 --port 4333 --data /tmp/try`
     - `bus-kv up --nats nats://127.0.0.1:4222`
     - `bus-kv up --traces`
     - `bus-kv up --regions eu,us,ap`
+    - `bus-kv up --autoscale 3:6`
     """
-    options = call.options
+    options, knobs = call.options, QUICK_KNOBS if autoscale else None
+    if autoscale:
+        if (allowed := node_range(autoscale)) is None or allowed[0] < Knobs().replication_factor:
+            raise UsageError("--autoscale takes the least nodes, at least 3, and the most, such as 3:6")
+        nodes = allowed[0]
     if call.names_nats:
         if port is not None or regions is not None:
             option = "--port" if regions is None else "--regions"
             raise UsageError(
                 f"{option} is for a new nats-server, and --nats or $BUS_KV_NATS names another: leave out one"
             )
-        cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
+        cluster = LocalCluster(data, nodes=nodes, connection=options, knobs=knobs, metrics_port=metrics_port)
     else:
         if port is not None and not is_free_port(port):
             raise ClusterError(
@@ -72,12 +86,14 @@ async def up(
         await in_thread(lambda: get_nats_server(call.out.note))
         port = port or next_free_port()
         if regions is None:
-            cluster = LocalCluster(data, nodes=nodes, root=options.root, port=port, metrics_port=metrics_port)
+            cluster = LocalCluster(
+                data, nodes=nodes, root=options.root, port=port, knobs=knobs, metrics_port=metrics_port
+            )
         else:
             ports = [port, second := next_free_port(port + 1), next_free_port(second + 1)]
             names = regions.split(",")
             cluster = RegionalCluster(
-                data, names, nodes=nodes, root=options.root, ports=ports, metrics_port=metrics_port
+                data, names, nodes=nodes, root=options.root, ports=ports, knobs=knobs, metrics_port=metrics_port
             )
     stop = stop_event()
     async with contextlib.AsyncExitStack() as stack:
@@ -91,13 +107,16 @@ async def up(
             traced = [f"--jaeger={jaeger_url}"] if traces else []
             await cluster.start_console(f"--backups={cluster.folder / 'backups'}", *traced)
         _print_summary(call, cluster)
-        await unless_stopped(_monitor(call, cluster, jaeger_url), stop)
+        await unless_stopped(_monitor(call, cluster, jaeger_url, autoscale), stop)
         call.out.line("stopping")
 
 
-async def _monitor(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
-    """Report when the cluster is healthy and when a process exits. `jaeger_url` is Jaeger's URL, or empty."""
-    await asyncio.gather(cluster.watch(call.out.warning), _announce_health(call, cluster, jaeger_url))
+async def _monitor(call: Call, cluster: LocalCluster, jaeger_url: str, autoscale: str) -> None:
+    """Report when the cluster is healthy and when a process exits. `jaeger_url` and `autoscale` may be empty."""
+    scaling = [obey_wanted_nodes(cluster, call.out.line)] if autoscale else []
+    await asyncio.gather(
+        cluster.watch(call.out.warning), _announce_health(call, cluster, jaeger_url, autoscale), *scaling
+    )
 
 
 def _print_summary(call: Call, cluster: LocalCluster) -> None:
@@ -124,10 +143,12 @@ def _regions(cluster: RegionalCluster) -> dict[str, str]:
     return {name: region.leaf.url for name, region in cluster.regions.items()}
 
 
-async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str, autoscale: str) -> None:
     try:
         health = await cluster.wait_healthy()
-    except ClusterError as error:
+        if autoscale:
+            await set_autoscale(cluster, autoscale)
+    except BusKVError as error:
         call.out.warning(str(error))
         return
     if jaeger_url:
@@ -154,7 +175,7 @@ async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -
         call.out.line(f"console    {console_url}")
     if jaeger_url:
         call.out.line(f"traces     {jaeger_url}/search?service=bus-kv")
-    _suggest(call, cluster, jaeger_url)
+    _suggest(call, cluster, jaeger_url, bool(autoscale))
 
 
 async def _trace_examples(cluster: LocalCluster) -> None:
@@ -173,7 +194,7 @@ async def _trace_examples(cluster: LocalCluster) -> None:
     await asyncio.gather(run("put", "apple", "fruit"), run("get", "apple"), run("scan"), run("sql", query))
 
 
-def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str, is_autoscaled: bool) -> None:
     """Print example commands with the options that this cluster needs."""
     url, root = _server_urls(cluster)[0], cluster.connection.root
     flags = "" if url == DEFAULT_URL else f" --nats {url}"
@@ -197,6 +218,8 @@ def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
         there = f" --nats {_regions(cluster)[second]}" + ("" if root == "bkv" else f" --root {root}")
         call.out.line(f"  bus-kv put pear fruit{there}")
         call.out.line(f"  bus-kv links mend{flags}")
+    if is_autoscaled:
+        call.out.line(f"  bus-kv bench put --seconds 60 --nats {url}" + ("" if root == "bkv" else f" --root {root}"))
     call.out.line("\nPress Ctrl-C to stop. The data is kept.")
 
 

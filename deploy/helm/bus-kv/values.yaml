@@ -27,6 +27,7 @@ nats:
 
 nodes:
   # Lower it with `helm upgrade`, which drains the surplus nodes first. `kubectl scale` does not.
+  # With autoscale.enabled, it is the fewest pods.
   replicas: 3
   storage:
     # Enough for about 10 GB of keys and values, with the default limits of the logs.
@@ -60,6 +61,19 @@ coordinators:
 env: {}
 podAnnotations: {}
 priorityClassName: ""
+
+# Needs KEDA, a Prometheus that scrapes the coordinators, and `bus-kv config set autoscale`. See docs/how-to/autoscale.md.
+autoscale:
+  enabled: false
+  # Such as http://prometheus.monitoring:9090. Required.
+  prometheus: ""
+  # Default: the gauge bus_kv_nodes_wanted of this release's coordinators. It must have no value if the gauge is missing.
+  query: ""
+  # From ten nodes on, Kubernetes ignores a step of one unless this is true. It needs the feature HPAConfigurableTolerance.
+  exact: false
+  # For a Prometheus with credentials, as KEDA names them: bearer, and {name: NAME OF A TriggerAuthentication}.
+  authModes: ""
+  authenticationRef: {}
 
 # For the Prometheus operator.
 podMonitor:

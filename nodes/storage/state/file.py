@@ -102,6 +102,8 @@ class StateFile:
         """The names of the tables besides those of the spaces. They depend on the file's format."""
         self._dead_from: dict[tuple[int, str], int] = {}
         """The rowid at which the search for dead rows goes on, by space and table."""
+        self.reusable_bytes = 0
+        """The free space within the file, as of its last checkpoint."""
         self.is_hashed = False
         """Whether the oplog's key_hash matches the hash function of this DuckDB version."""
         with disk_errors(self.path):
@@ -294,6 +296,11 @@ class StateFile:
         self._undo.keep(self._instance)
         self._instance.execute("CHECKPOINT state")
         self._undo.forget()
+        self._count_reusable()
+
+    def _count_reusable(self) -> None:
+        free = "SELECT free_blocks * block_size FROM pragma_database_size() WHERE database_name = 'state'"
+        self.reusable_bytes = scalar(self._instance, free)
 
     def do(self, work: Callable[[DuckDBPyConnection], Result]) -> Result:
         """Run `work` in one transaction."""
@@ -317,6 +324,7 @@ class StateFile:
                 raise damaged(self.path, f"group {group} has lost flushed data")
         self._publish(read_layout(self._instance), marks)
         self.tables = _tables_in(self._instance)
+        self._count_reusable()
 
     def close(self) -> None:
         with self._guard:

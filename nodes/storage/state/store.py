@@ -230,6 +230,10 @@ class StateStore:
             return None
         return None if self._closing.is_set() else item
 
+    @property
+    def reusable_bytes(self) -> int:
+        return self._file.reusable_bytes
+
     def waiting(self) -> dict[str, int]:
         """Return the length of each queue."""
         queries = self._lookups.qsize() + self._pages.qsize() + self._scan_steps.qsize()

@@ -110,6 +110,7 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
         "split_load": 5000,
         "groups": 1,
         "primary_zones": [],
+        "autoscale": "",
     }
     ran = await cluster.command("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"
@@ -133,6 +134,20 @@ async def test_config_sets_the_zones_for_primaries_and_warns_of_one_without_node
     ran = await cluster.command("config", "set", "primary_zones", "none")
     assert (ran.text, ran.err) == ("primary_zones of the cluster is none\n", "")
     assert (await cluster.bus.ok("map"))["settings"]["primary_zones"] == []
+
+
+async def test_config_turns_autoscaling_on_and_off_and_status_shows_the_wanted_nodes(cluster: Cluster) -> None:
+    for wrong, advice in (("9:3", "the least nodes first"), ("3", "such as 3:9"), ("0:3", "such as 3:9")):
+        refused = await cluster.command("config", "set", "autoscale", wrong)
+        assert (refused.code != 0, advice in refused.err) == (True, True), refused.err
+    assert (await cluster.command("config", "set", "autoscale", "4:9")).text == "autoscale of the cluster is 4:9\n"
+
+    async def is_shown() -> bool:
+        return "autoscale 4:9 wants 4 nodes: autoscale or a" in (await cluster.command("status")).text
+
+    await until(is_shown)
+    assert (await cluster.command("config", "set", "autoscale", "none")).text == "autoscale of the cluster is none\n"
+    assert "autoscaling" not in await cluster.bus.ok("map")
 
 
 async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> None:

@@ -3,21 +3,26 @@
 import asyncio
 import json
 import os
+import re
 import secrets
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 import pytest
 import pytest_asyncio
 
+from bus_kv import connect
+from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.nats_server import next_free_port
 from bus_kv.runtime.connection import ConnectOptions
-from tests.support.cluster import Cluster, cluster_on
+from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module, until_gone
+from tests.support.probes import probe
 from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -378,6 +383,51 @@ async def test_up_with_regions_lets_anyone_cut_one_off(start_up, tmp_path: Path)
     for others, advice in (([], "with the same regions"), (["--regions", "us,eu,ap"], "the regions eu,us,ap")):
         refused = await run_module("bus_kv", "up", "--data", str(tmp_path), *others)
         assert (refused.code, advice in refused.err) == (1, True)
+
+
+@pytest.mark.usefixtures("nats_binary")
+@pytest.mark.slow
+async def test_up_with_autoscale_grows_and_shrinks_under_load_and_loses_no_write(start_up, tmp_path: Path):
+    """The setting drives it, because a busy machine gives no certain CPU use. The simulator drives it by load."""
+    port, metrics_port = next_free_port(15_222), next_free_port(19_464)
+    options = ("--no-console", "--port", str(port), "--metrics-port", str(metrics_port))
+    process, about = await start_up(tmp_path, "--autoscale", "3:6", *options)
+    written: list[str] = []
+    is_done = False
+
+    async def write(writer: int) -> None:
+        while not is_done:
+            await db.put(key := f"{len(written) % 97:02}/{writer}/{len(written)}", key)
+            written.append(key)
+            await asyncio.sleep(0.02)
+
+    async def has_nodes(count: int) -> bool:
+        """Return whether exactly the first nodes are left, and each has a replica."""
+        map, ids = await db.map(), {f"n{i + 1}" for i in range(count)}
+        members = {node for group in map.groups for node in group.members}
+        is_exported = re.search(
+            rf"^bus_kv_nodes_wanted.* {count}(\.0)?$", (await probe(metrics_port, "/metrics"))[1], re.M
+        )
+        return {node.id for node in map.nodes} == members == ids and bool(is_exported)
+
+    async with connect(about["nats"], knobs=Knobs(client_timeout_s=DEADLINE_S)) as db, asyncio.TaskGroup() as group:
+        assert (await db.map()).settings["autoscale"] == "3:6"
+        for writer in range(4):
+            group.create_task(write(writer))
+        for count in (6, 3):
+            await db.admin("config", {"autoscale": f"{count}:{count}"})
+            before = len(written)
+            await until(partial(has_nodes, count))
+            assert len(written) > before
+        is_done = True
+    async with connect(about["nats"], knobs=Knobs(client_timeout_s=DEADLINE_S)) as db:
+        assert {entry.key: entry.value async for entry in db.scan()} == {key.encode(): key.encode() for key in written}
+    log = (tmp_path / "c1.log").read_text()
+    for id in ("n4", "n5", "n6"):
+        assert "stopping" in (tmp_path / f"{id}.log").read_text()
+        assert re.findall(rf"node {id} is (\w+)", log)[-2:] == ["drained", "removed"]
+    process.send_signal(signal.SIGINT)
+    assert await ended(process) == (0, "")
 
 
 @pytest.mark.usefixtures("nats_binary")

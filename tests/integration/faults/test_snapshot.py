@@ -34,9 +34,7 @@ async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(nats_ur
         await leave_behind(cluster, "n3")
         await cluster.until_ok("delete", key="before", request_id="c:2")
         cluster.restart("n3")
-        await until(lambda: is_member(cluster, "n3"))
-        await cluster.until_ok("admin.transfer", shard="s1", to="n3")
-        assert await cluster.primary() == "n3"
+        await until_primary(cluster, "n3")
         await cluster.until_ok("put", key="after", value="2")
         count = await cluster.until_ok("scan", count_only=True)
         assert count["count"] == COUNT + 1
@@ -67,14 +65,13 @@ async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(nat
         cluster.restart("n3")
         writing = asyncio.create_task(write())
         try:
-            await until(lambda: is_member(cluster, "n3"))
+            await until_primary(cluster, "n3")
         finally:
             # In Python 3.11 a request whose reply has just arrived swallows a cancellation.
             is_done = True
             await writing
         assert log_begins_at(cluster, "n3") > 1, "it took a snapshot"
         assert written > 10
-        await cluster.until_ok("admin.transfer", shard="s1", to="n3")
         entry = await cluster.until_ok("get", key="live")
         assert int(entry["value"]) >= written
         count = await cluster.until_ok("scan", count_only=True)
@@ -102,8 +99,8 @@ async def test_a_member_that_returns_stops_the_copy_to_a_spare_node(nats_url: st
         cluster.start_node("n4")
         await until(is_copying)
         cluster.restart("n3")
+        await until_primary(cluster, "n3")
         await cluster.until_members("n1", "n2", "n3")
-        await cluster.until_ok("admin.transfer", shard="s1", to="n3")
         assert (await cluster.until_ok("scan", count_only=True))["count"] == 4000
 
 
@@ -126,6 +123,16 @@ async def leave_behind(cluster: Cluster, node: str) -> None:
         return all(entries_in_log(cluster.data(other))[1] > COUNT // 2 for other in others)
 
     await until(is_trimmed)  # trimming pauses after another replica has fetched from the log
+
+
+async def until_primary(cluster: Cluster, node: str) -> None:
+    """Make a node the primary once it is a member. On a busy machine it may lose its place, and join again."""
+
+    async def is_transferred() -> bool:
+        reply = await cluster.until_ok("admin.transfer", shard="s1", to=node, or_code="NODE_UNKNOWN")
+        return reply.get("primary") == node
+
+    await until(is_transferred)
 
 
 async def is_member(cluster: Cluster, node: str) -> bool:

@@ -17,9 +17,12 @@ from pathlib import Path
 import pytest
 import trustme
 
+from bus_kv.knobs import Knobs
 from bus_kv.local.nats_program import server_version
 from bus_kv.local.nats_server import free_ports
+from bus_kv.protocol.autoscaling import NODES_MAX
 from bus_kv.runtime.connection import OPTIONS, SERVER_OPTIONS
+from observability.catalogue import NODES_WANTED
 from tests.support.cluster import cluster_on, until
 from tests.support.command import REPOSITORY, environment, run_module
 from tests.support.probes import probe, until_probe
@@ -205,6 +208,7 @@ def test_variables_ports_and_files_agree() -> None:
 
 
 HELM_VALUES = "image.repository=x,podMonitor.enabled=true,nats.auth.secret=a,nats.tls.secret=b"
+AUTOSCALED = "image.repository=x,autoscale.enabled=true,autoscale.prometheus=http://p:9090"
 
 
 @pytest.mark.slow
@@ -225,6 +229,22 @@ def test_linter(command: str) -> None:
         pytest.skip(f"{argv[0]} is not installed")
     ran = subprocess.run(argv, cwd=DEPLOY, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
+def test_the_chart_leaves_the_number_of_nodes_to_the_gauge() -> None:
+    def rendered(template: str) -> str:
+        argv = ["helm", "template", "db", str(CHART), "--set", AUTOSCALED, "--show-only", f"templates/{template}"]
+        return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
+
+    assert "  replicas:" not in rendered("nodes.yaml")
+    scaled = rendered("autoscale.yaml")
+    assert f"max({NODES_WANTED.prometheus_name}{{" in scaled
+    assert f"maxReplicaCount: {NODES_MAX}\n" in scaled
+    assert 'ignoreNullValues: "false"' in scaled
+    longest_s = max(map(int, re.findall(r"Seconds: (\d+)", scaled)))
+    assert longest_s < Knobs().scale_stop_wait_s, "a drained node would return before Kubernetes stops it"
 
 
 @pytest.mark.slow

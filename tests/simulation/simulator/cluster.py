@@ -78,6 +78,8 @@ class Cluster:
         self.lost_disks: list[Disk] = []
         self.shared = 0
         """Messages and log transactions that served several groups at once."""
+        self.cpu = 0.0
+        """What every node reports as `Heartbeat.cpu`."""
         self.wrong_ns: dict[str, int] = {}
         """Process -> clock offset for its next start."""
         self._nonces, self._clocks = world.random("tokens"), world.random("clocks")
@@ -160,6 +162,7 @@ class Cluster:
             run[1].encode(),
             zone=f"z{int(process.name[1:]) % zones}" if (zones := self.shape.zones) else None,
             clock=lambda: process.now_ns // MILLISECOND_NS,
+            cpu=lambda: (self.cpu, 0),
         )
         machine = NodeMachine(config, self.shape.knobs)
         _restore(machine, disk)

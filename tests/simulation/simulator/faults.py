@@ -130,10 +130,14 @@ class Faults:
         self._away.append(process)
         self.crash(process)
 
-    def bring_back(self) -> None:
-        away, self._away = self._away, []
-        for process in away:
+    def give_back(self, process: Process) -> None:
+        if process in self._away:
+            self._away.remove(process)
             self._world.after(self._duration_ns(1), partial(self._restart, process))
+
+    def bring_back(self) -> None:
+        for process in [*self._away]:
+            self.give_back(process)
 
     def _pause(self, process: Process) -> None:
         process.pause(self._duration_ns(4))

@@ -97,6 +97,7 @@ class Process:
         self.tap: Callable[[Publish], None] = lambda _: None
         """Called with every published message before it is sent."""
         self.after_turn: Callable[[Ready], None] = lambda _: None
+        self.on_halt: Callable[[Halt], None] = self._forbid_halt
         self.has_skew = True
         self._skew_ns = self._drift_ppm = self._drift_since_ns = 0
         self._random = world.random(f"process/{name}")
@@ -242,6 +243,9 @@ class Process:
 
     # ---- effects ----
 
+    def _forbid_halt(self, halt: Halt) -> None:
+        raise Violation(f"{self.name} halted: {halt.message}")
+
     def _perform(self, effect: Any) -> None:
         match effect:
             case Publish(subject, body):
@@ -286,6 +290,6 @@ class Process:
                 if "message was dropped" in message:
                     raise Violation(f"{self.name} does not understand the others: {message}")
             case Halt():
-                raise Violation(f"{self.name} halted: {effect.message}")
+                self.on_halt(effect)
             case _:
                 raise TypeError(f"unknown effect {effect!r}")

@@ -7,7 +7,14 @@ metadata:
   labels:
     {{- include "bus-kv.labels" $node | nindent 4 }}
 spec:
+  {{- if not .Values.autoscale.enabled }}
   replicas: {{ .Values.nodes.replicas }}
+  {{- else }}
+  {{- /* An upgrade keeps the current number. If it dropped the field, Kubernetes would reset it to 1. */}}
+  {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "bus-kv.name" $node) }}
+  replicas: {{ .spec.replicas }}
+  {{- end }}
+  {{- end }}
   serviceName: {{ include "bus-kv.name" $node }}
   # A node may need the others to become ready, so all start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel

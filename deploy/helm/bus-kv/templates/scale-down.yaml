@@ -1,6 +1,7 @@
 {{- /*
 A pod cannot tell a restart from its removal, so these hooks drain the surplus nodes before the StatefulSet shrinks,
 and remove them from the cluster afterwards. They exist only in an upgrade that lowers nodes.replicas.
+With autoscaling, the coordinator does both.
 */}}
 {{- $name := include "bus-kv.name" (dict "top" . "role" "node") }}
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
@@ -9,7 +10,7 @@ and remove them from the cluster afterwards. They exist only in an upgrade that 
 {{- $surplus = append $surplus (printf "%s-%d" $name .) }}
 {{- end }}
 {{- $operator := dict "top" . "role" "operator" }}
-{{- range $step, $hook := ternary (dict "drain" "pre-upgrade" "remove" "post-upgrade") dict (gt (len $surplus) 0) }}
+{{- range $step, $hook := ternary (dict "drain" "pre-upgrade" "remove" "post-upgrade") dict (and (gt (len $surplus) 0) (not .Values.autoscale.enabled)) }}
 ---
 apiVersion: batch/v1
 kind: Job

@@ -1,0 +1,50 @@
+"""An autoscaler that obeys outdated gauges never stops a member of a group (A1–A3)."""
+
+from dataclasses import replace
+
+import pytest
+
+from bus_kv.protocol.autoscaling import Autoscaling
+from coordinator import coordinator
+from coordinator.balance import capacity
+from tests.simulation.simulator import autoscaler
+from tests.simulation.simulator.autoscaler import KNOBS, LEAST, MOST, run_autoscaled
+from tests.simulation.simulator.world import Violation
+from tests.support.slow import slow
+
+
+@pytest.mark.parametrize("seed", [1, *map(slow, range(2, 7))])
+def test_the_nodes_follow_the_load(seed: int) -> None:
+    counts = run_autoscaled(seed)
+    assert (min(counts), max(counts)) == (LEAST, MOST)
+
+
+def the_number_falls_before_the_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    def wanted_nodes(machine: coordinator.CoordinatorMachine, _now_ns: int) -> int | None:
+        state: Autoscaling | None = machine.map.autoscaling if machine.map else None
+        return state.wanted - state.is_draining if state else None
+
+    monkeypatch.setattr(coordinator.CoordinatorMachine, "wanted_nodes", wanted_nodes)
+
+
+def a_node_is_used_as_soon_as_it_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(autoscaler, "KNOBS", replace(KNOBS, scale_settle_s=0.001))
+
+
+def a_restarted_surplus_node_joins_like_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coordinator, "is_surplus", lambda id, map: id in map.nodes and capacity.is_surplus(id, map))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "plant",
+    [
+        the_number_falls_before_the_drain,
+        a_node_is_used_as_soon_as_it_is_wanted,
+        a_restarted_surplus_node_joins_like_any_other,
+    ],
+)
+def test_planted_bug_is_caught(plant, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(monkeypatch)
+    with pytest.raises(Violation, match="A1"):
+        all(run_autoscaled(seed) for seed in range(1, 40))
