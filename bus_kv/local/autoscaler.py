@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import time
 from collections.abc import Callable
 
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
-from bus_kv.local.cluster import LocalCluster
+from bus_kv.local.cluster import HEALTHY_DEADLINE_S, LocalCluster
 
 QUICK_KNOBS = {"scale_up_after_s": 10, "scale_down_after_s": 30, "scale_settle_s": 5, "scale_cpu": 0.2}
 """Knobs with which one can watch a cluster scale. The target is low, because the nodes share a machine."""
@@ -17,9 +18,20 @@ _POLL_INTERVAL_S = 0.5
 
 
 async def set_autoscale(cluster: LocalCluster, allowed: str) -> None:
-    """Change the setting `autoscale`. Raises BusKVError."""
+    """Change the setting `autoscale` once the nodes have joined. Raises BusKVError.
+
+    This must not wait for a healthy cluster, which may lack nodes until they are wanted.
+    """
+    until_s = time.monotonic() + HEALTHY_DEADLINE_S
     async with Client(cluster.connection, Knobs(), secrets.token_hex(8)) as db:
-        await db.admin("config", {"autoscale": allowed})
+        while True:
+            try:
+                await db.admin("config", {"autoscale": allowed})
+                return
+            except BusKVError:
+                if time.monotonic() > until_s:
+                    raise
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def obey_wanted_nodes(cluster: LocalCluster, tell: Callable[[str], object]) -> None:

@@ -271,6 +271,8 @@ class LocalCluster:
     async def start_node(self, id: str) -> None:
         """Start a node that the cluster does not have yet. Unlike `add_node`, do not wait for it."""
         self.node_ids.append(id)
+        if self.metrics_ports:
+            self.metrics_ports.setdefault(id, max(self.metrics_ports.values()) + 1)
         self.children[id] = self._child(id)
         await self.children[id].start()
 

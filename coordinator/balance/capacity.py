@@ -6,7 +6,6 @@ The autoscaler runs the nodes at the places 1 to `wanted`, and stops the others 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import replace
 from math import ceil
 
@@ -15,10 +14,12 @@ from bus_kv.protocol.shard_map import Node, NodeState, ShardMap
 from coordinator.balance.balancer import is_at_rest
 from coordinator.groups.roles import can_take, primary_zones
 from coordinator.shards.layout import without_node
-from coordinator.view import ClusterView
+from coordinator.view import ClusterView, Condition
 
 MARGIN = 0.8
 """A node leaves only if the others then stay below this fraction of the targets. Otherwise it would soon return."""
+DISK_MAX = 0.9
+"""Not even a lower limit of `autoscale` fills the remaining disks beyond this fraction."""
 AVERAGE_SHARE = 1 / 5
 """CPU use is averaged over this fraction of `scale_up_after_s`, so that a short pause does not restart that wait."""
 
@@ -31,34 +32,48 @@ def is_surplus(node: str, map: ShardMap) -> bool:
 def observe_demand(map: ShardMap, view: ClusterView, now_ns: int) -> None:
     """Update the waits that `with_autoscaling` depends on. Each wait is about a number of nodes."""
     state, knobs = map.autoscaling, view.knobs
-    few = many = rising = range(0)
-    unstopped: list[int] = []
-    if state is not None:
-        cores = sum([beat.cpu for beat in view.beats.values()])
-        view.work.cores.add(cores, now_ns, AVERAGE_SHARE * knobs.scale_up_after_s)
-        # Copies and catching up use CPU and disk space that the cluster does not need for long.
-        if is_at_rest(map, view):
-            few = range(state.wanted + 1, max(_demand(map, view, 1)) + 1)
-        many = range(max(_demand(map, view, MARGIN)), state.wanted)
-        if not state.is_draining:
-            rising = range(state.usable + 1, state.wanted + 1)
-        unstopped = [place_of(node.id) for node in _beyond(state.wanted, map)]
-    view.work.delays.observe("needed nodes", [f"{n}" for n in few], knobs.scale_up_after_s)
-    view.work.delays.observe("enough nodes", [f"{n}" for n in many], knobs.scale_down_after_s)
-    view.work.delays.observe("announced nodes", [f"{n}" for n in rising], knobs.scale_settle_s)
-    view.work.delays.observe("unstopped nodes", [f"{n}" for n in unstopped], knobs.scale_stop_wait_s)
+    if state is None:
+        for condition in ("needed nodes", "enough nodes", "announced nodes", "unstopped nodes"):
+            view.work.delays.observe(condition, (), 0)
+        return
+
+    def observe(condition: Condition, first: int, last: int, wait_s: float) -> None:
+        view.work.delays.observe(condition, [f"{count}" for count in range(first, last + 1)], wait_s)
+
+    cores = sum([beat.cpu for id, beat in view.beats.items() if id not in view.down])
+    view.work.cores.add(cores, now_ns, AVERAGE_SHARE * knobs.scale_up_after_s)
+    # Copies use CPU and disk space that the cluster does not need for long. So they neither start nor end this wait.
+    if is_at_rest(map, view):
+        observe("needed nodes", state.wanted + 1, max(_demand(map, view, 1)), knobs.scale_up_after_s)
+    has_failure = any(0 < place_of(id) < state.usable for id in view.down | view.full)
+    fewest = state.wanted if has_failure else max(_demand(map, view, MARGIN))
+    observe("enough nodes", fewest, state.wanted - 1, knobs.scale_down_after_s)
+    observe("announced nodes", state.usable + 1, 0 if state.is_draining else state.wanted, knobs.scale_settle_s)
+    is_waiting = _node_at(state.wanted + 1, map) is not None
+    observe("unstopped nodes", state.wanted + 1, state.wanted + is_waiting, knobs.scale_stop_wait_s)
 
 
 def _demand(map: ShardMap, view: ClusterView, fraction: float) -> tuple[int, int]:
     """Return the nodes that the load needs, and those that the disks need, at this fraction of the targets."""
-    disks: dict[str | None, float] = defaultdict(float)
-    for id, node in map.nodes.items():
-        if id in view.beats and node.state is not NodeState.DRAINED:
-            disks[node.zone] += view.beats[id].disk / (fraction * view.knobs.scale_disk)
-    # If every zone has a replica of every group, a node relieves only its own zone.
-    is_per_zone = 0 < len(disks) <= _factor(map)
-    for_disks = len(disks) * ceil(max(disks.values())) if is_per_zone else ceil(sum(disks.values()))
-    return ceil(view.work.cores.value / (fraction * view.knobs.scale_cpu)), for_disks
+    pools, target = _disk_pools(map, view).values(), fraction * view.knobs.scale_disk
+    lacking = sum([max(ceil(sum(disks) / target) - len(disks), 0) for disks in pools])
+    for_disks = (
+        sum([len(d) for d in pools]) + lacking if lacking else ceil(sum([sum(disks) for disks in pools]) / target)
+    )
+    for_load = ceil(view.work.cores.value / (fraction * view.knobs.scale_cpu))
+    # The autoscaler also runs the nodes that an operator has drained.
+    idle = sum([node.state is NodeState.DRAINED and not is_surplus(id, map) for id, node in map.nodes.items()])
+    return for_load + idle, for_disks + idle
+
+
+def _disk_pools(map: ShardMap, view: ClusterView) -> dict[str | None, list[float]]:
+    """Return how full the disks in service are: by zone if each zone has all data, and otherwise all under None."""
+    serving = [node for id, node in map.nodes.items() if id in view.beats and node.state is not NodeState.DRAINED]
+    is_per_zone = len({node.zone for node in serving}) <= _factor(map)
+    pools: dict[str | None, list[float]] = {}
+    for node in serving:
+        pools.setdefault(node.zone if is_per_zone else None, []).append(view.beats[node.id].disk)
+    return pools
 
 
 def with_autoscaling(map: ShardMap, view: ClusterView) -> ShardMap:
@@ -85,19 +100,21 @@ def with_autoscaling(map: ShardMap, view: ClusterView) -> ShardMap:
 
 
 def _next_step(now: Autoscaling, least: int, most: int, map: ShardMap, view: ClusterView) -> Autoscaling:
-    wanted, delays = now.wanted, view.work.delays
+    def sustained(condition: Condition) -> list[int]:
+        return [int(count) for count in view.work.delays.sustained(condition)]
+
+    wanted, is_resting = now.wanted, is_at_rest(map, view)
     in_use = [place_of(node.id) for node in _beyond(now.usable, map) if without_node(node.id, map) is map]
-    needed = max([int(n) for n in delays.sustained("needed nodes")], default=0)
-    unstopped = [int(n) for n in delays.sustained("unstopped nodes") if int(n) <= most]
     by_load, by_disks = _demand(map, view, 1)
+    needed = min(max(sustained("needed nodes"), default=0), max(by_load, by_disks))
     cause = "the load needs" if by_load >= by_disks else "the disks need"
 
     # A higher number is always safe.
     count, reason = max(
         (least, "autoscale or a replication factor allows no fewer"),
-        (min(needed, most), f"{cause} them"),
+        (min(needed, most) if is_resting else 0, f"{cause} them"),
         (max(in_use, default=0), "the last of them has replicas"),
-        (max(unstopped, default=0), "no autoscaler has stopped the drained node"),
+        (min(max(sustained("unstopped nodes"), default=0), most), "no autoscaler has stopped the drained node"),
     )
     if count > wanted:
         return Autoscaling(count, wanted if now.is_draining else now.usable, reason)
@@ -107,26 +124,35 @@ def _next_step(now: Autoscaling, least: int, most: int, map: ShardMap, view: Clu
             return Autoscaling(wanted, wanted, "the drain of the last node was cancelled")
         return now if in_use else Autoscaling(now.usable, now.usable, "one more is drained, and may be stopped")
     if now.usable < wanted:
-        announced = [int(n) for n in delays.sustained("announced nodes") if int(n) <= wanted]
-        return replace(now, usable=max([now.usable, *announced]))
-    if _beyond(wanted, map):
+        return replace(now, usable=min(max([now.usable, *sustained("announced nodes")]), wanted))
+    if _node_at(wanted + 1, map):
         return now  # one node at a time, so that it can return without a restart
 
-    if wanted > most or (wanted > least and f"{wanted - 1}" in delays.sustained("enough nodes")):
-        if obstacle := _why_needed(wanted, map, view):
-            return replace(now, reason=f"fewer would do, but {obstacle}")
-        if is_at_rest(map, view):
-            why = "autoscale allows no more" if wanted > most else "the others are enough"
-            return Autoscaling(wanted, wanted - 1, f"the last of them is being drained, because {why}", True)
-        return replace(now, reason="fewer would do, but data is moving or a member is missing")
+    unrest = "" if is_resting else "data is moving or a member is missing"
+    if wanted > most or (wanted > least and wanted - 1 in sustained("enough nodes")):
+        disk_max = DISK_MAX if wanted > most else MARGIN * view.knobs.scale_disk
+        if obstacle := _why_needed(wanted, map, view) or _lack_of_room(wanted, disk_max, map, view) or unrest:
+            return replace(now, reason=f"fewer should do, but {obstacle}")
+        why = "autoscale allows no more" if wanted > most else "the others are enough"
+        return Autoscaling(wanted, wanted - 1, f"the last of them is being drained, because {why}", is_draining=True)
     if needed > wanted:
-        return replace(now, reason=f"{cause} more, but autoscale allows no more")
-    return replace(now, reason="they suit the load and the disks")
+        return replace(now, reason=f"{cause} more, but {unrest if wanted < most else 'autoscale allows no more'}")
+    return replace(now, reason="neither the load nor the disks have called for a change")
+
+
+def _lack_of_room(place: int, disk_max: float, map: ShardMap, view: ClusterView) -> str:
+    """Return why the data of the node at this place does not fit on the nodes that would take it, or "" if it does."""
+    last, pools = _node_at(place, map), _disk_pools(map, view)
+    if last is None or last.state is NodeState.DRAINED:
+        return ""
+    disks = pools.get(last.zone) or pools.get(None, [])
+    is_tight = len(disks) > 1 and sum(disks) / (len(disks) - 1) > disk_max
+    return f"the data of {last.id} would fill other disks above {disk_max:.0%}" if is_tight else ""
 
 
 def _why_needed(place: int, map: ShardMap, view: ClusterView) -> str:
     """Return why the others cannot do without the node at this place, or "" if they can."""
-    last = next((node for node in map.nodes.values() if place_of(node.id) == place), None)
+    last = _node_at(place, map)
     if last is None:
         return ""  # it has never started
     others = [node for node in map.nodes.values() if 0 < place_of(node.id) < place]
@@ -140,6 +166,10 @@ def _why_needed(place: int, map: ShardMap, view: ClusterView) -> str:
     if last.zone and last.zone not in zones and (len(zones) < _factor(map) or last.zone in primary_zones(map)):
         return f"{last.id} is the only node in zone {last.zone}"
     return ""
+
+
+def _node_at(place: int, map: ShardMap) -> Node | None:
+    return next((node for id, node in sorted(map.nodes.items()) if place_of(id) == place), None)
 
 
 def _beyond(place: int, map: ShardMap) -> list[Node]:

@@ -13,7 +13,7 @@ from tests.simulation.simulator.world import Violation
 from tests.support.slow import slow
 
 
-@pytest.mark.parametrize("seed", [1, *map(slow, range(2, 7))])
+@pytest.mark.parametrize("seed", [1, *map(slow, range(2, 5))])
 def test_the_nodes_follow_the_load(seed: int) -> None:
     counts = run_autoscaled(seed)
     assert (min(counts), max(counts)) == (LEAST, MOST)

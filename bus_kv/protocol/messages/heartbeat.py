@@ -87,7 +87,7 @@ class Heartbeat:
     strains: list[str] = field(default_factory=list)
     """Problems that an operator has to mend, such as a lack of memory. Unlike `trouble`, they change no role."""
     disk: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """Fraction that the node's data fills of the space that it could use. Other files count as neither."""
+    """Fraction that the node's data fills of the space that it could use. That excludes other files."""
     _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)
 
     def report(self, group: str) -> ReplicaReport | None:

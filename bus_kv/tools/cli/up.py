@@ -145,9 +145,9 @@ def _regions(cluster: RegionalCluster) -> dict[str, str]:
 
 async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str, autoscale: str) -> None:
     try:
-        health = await cluster.wait_healthy()
         if autoscale:
             await set_autoscale(cluster, autoscale)
+        health = await cluster.wait_healthy()
     except BusKVError as error:
         call.out.warning(str(error))
         return

@@ -120,10 +120,12 @@ def test_a_drained_node_that_nobody_stops_is_wanted_again_and_then_used() -> Non
     assert not cluster.after(50).is_draining
 
 
-def test_a_drain_is_cancelled_when_another_node_fails() -> None:
+def test_a_drain_is_cancelled_when_another_disk_is_full_and_does_not_soon_begin_again() -> None:
     cluster = draining_n4()
-    cluster.set_state("n2", NodeState.DOWN)
+    cluster.view.full.add("n2")
     assert (cluster.after(1).usable, cluster.map.nodes["n4"].state) == (4, NodeState.UP)
+    cluster.view.full.clear()
+    assert not cluster.after(50).is_draining
 
 
 def test_a_node_stays_if_the_others_would_be_close_to_the_target() -> None:
@@ -133,8 +135,47 @@ def test_a_node_stays_if_the_others_would_be_close_to_the_target() -> None:
 
 
 def test_the_only_node_of_a_zone_stays() -> None:
-    assert Scaled("1234", "aabc").after(61) == Autoscaling(4, 4, "fewer would do, but n4 is the only node in zone c")
+    assert Scaled("1234", "aabc").after(61) == Autoscaling(4, 4, "fewer should do, but n4 is the only node in zone c")
     assert Scaled("1234", "abcd").after(61).is_draining
+
+
+def test_a_node_stays_if_the_rest_of_its_zone_has_no_room() -> None:
+    cluster = Scaled("1234567", "abcacab")
+    cluster.view.beats["n2"].disk = cluster.view.beats["n7"].disk = 0.39
+    assert cluster.after(61).reason == "fewer should do, but the data of n7 would fill other disks above 40%"
+    cluster.allow("3:6")
+    assert cluster.after(1).is_draining
+
+
+def test_one_full_zone_raises_the_number_although_others_have_room() -> None:
+    cluster = Scaled("123456", "abcaaa")
+    cluster.view.beats["n2"].disk = 0.9
+    assert cluster.after(6).wanted == 7
+
+
+def test_frequent_short_moves_do_not_prevent_growth() -> None:
+    cluster = Scaled()
+    cluster.report(cpu=1)
+    for _ in range(2):
+        cluster.after(4)
+        cluster.view.on_probation.add("n2")
+        cluster.after(0.5)
+        cluster.view.on_probation.clear()
+    assert cluster.after(0.1).wanted == 6
+
+
+def test_a_node_that_an_operator_has_drained_is_no_capacity() -> None:
+    cluster = Scaled("12345")
+    cluster.report(cpu=0.45)
+    cluster.set_state("n4", NodeState.DRAINED)
+    assert cluster.after(10).wanted == 6
+
+
+def test_a_stray_node_with_a_high_number_stays_drained_and_changes_nothing() -> None:
+    cluster = Scaled("1234")
+    cluster.set_state("spare9", NodeState.DRAINED)
+    assert cluster.after(59).wanted == 4
+    assert cluster.after(2).is_draining
 
 
 def test_a_lower_limit_drains_at_once_and_turning_it_off_undrains_nothing() -> None:
