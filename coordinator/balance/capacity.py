@@ -22,6 +22,7 @@ DISK_MAX = 0.9
 """Not even a lower limit of `autoscale` fills the remaining disks beyond this fraction."""
 AVERAGE_SHARE = 1 / 5
 """CPU use is averaged over this fraction of `scale_up_after_s`, so that a short pause does not restart that wait."""
+NO_FEWER = "autoscale or a replication factor allows no fewer"
 
 
 def is_surplus(node: str, map: ShardMap) -> bool:
@@ -111,7 +112,7 @@ def _next_step(now: Autoscaling, least: int, most: int, map: ShardMap, view: Clu
 
     # A higher number is always safe.
     count, reason = max(
-        (least, "autoscale or a replication factor allows no fewer"),
+        (least, NO_FEWER),
         (min(needed, most) if is_resting else 0, f"{cause} them"),
         (max(in_use, default=0), "the last of them has replicas"),
         (min(max(sustained("unstopped nodes"), default=0), most), "no autoscaler has stopped the drained node"),
@@ -137,7 +138,8 @@ def _next_step(now: Autoscaling, least: int, most: int, map: ShardMap, view: Clu
         return Autoscaling(wanted, wanted - 1, f"the last of them is being drained, because {why}", is_draining=True)
     if needed > wanted:
         return replace(now, reason=f"{cause} more, but {unrest if wanted < most else 'autoscale allows no more'}")
-    return replace(now, reason="neither the load nor the disks have called for a change")
+    not_enough = f"fewer have not been enough for {view.knobs.scale_down_after_s:g} s in a row"
+    return replace(now, reason=NO_FEWER if wanted == least else not_enough)
 
 
 def _lack_of_room(place: int, disk_max: float, map: ShardMap, view: ClusterView) -> str:
