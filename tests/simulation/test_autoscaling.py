@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from bus_kv.protocol.autoscaling import Autoscaling
+from bus_kv.protocol.shard_map import ShardMap
 from coordinator import coordinator
 from coordinator.balance import capacity
 from tests.simulation.simulator import autoscaler
@@ -31,18 +32,17 @@ def a_node_is_used_as_soon_as_it_is_wanted(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(autoscaler, "KNOBS", replace(KNOBS, scale_settle_s=0.001))
 
 
-def a_restarted_surplus_node_joins_like_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordinator, "is_surplus", lambda id, map: id in map.nodes and capacity.is_surplus(id, map))
+def a_node_that_joins_is_used_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_surplus(id: str, map: ShardMap) -> bool:
+        return capacity.is_surplus(id, map) and bool(map.autoscaling and map.autoscaling.is_draining)
+
+    monkeypatch.setattr(coordinator, "is_surplus", is_surplus)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
-    [
-        the_number_falls_before_the_drain,
-        a_node_is_used_as_soon_as_it_is_wanted,
-        a_restarted_surplus_node_joins_like_any_other,
-    ],
+    [the_number_falls_before_the_drain, a_node_is_used_as_soon_as_it_is_wanted, a_node_that_joins_is_used_at_once],
 )
 def test_planted_bug_is_caught(plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)

@@ -105,6 +105,7 @@ async def use(cluster: Cluster) -> None:
     await cluster.until_ok("put", key="a", value="2")
     cluster.restart(primary)
     await cluster.wait_healthy()
+    await cluster.until_ok("admin.config", autoscale="3:3")
 
 
 async def test_a_cluster_emits_the_catalogue(nats_url: str, tmp_path: Path, collector: Collector) -> None:
@@ -134,6 +135,8 @@ async def test_a_cluster_emits_the_catalogue(nats_url: str, tmp_path: Path, coll
             (m.prometheus_name, m.kind): {frozenset(map(prometheus_label, (PROCESS, *m.attributes)))}
             for m in SERVER_METRICS
         }
+        await cluster.until_ok("admin.config", autoscale="")
+        assert ("bus_kv_nodes_wanted", "gauge") not in await scrape(ports["c1"]), "an autoscaler would still obey it"
 
 
 @pytest.mark.slow
