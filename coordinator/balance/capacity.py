@@ -138,8 +138,8 @@ def _next_step(now: Autoscaling, least: int, most: int, map: ShardMap, view: Clu
         return Autoscaling(wanted, wanted - 1, f"the last of them is being drained, because {why}", is_draining=True)
     if needed > wanted:
         return replace(now, reason=f"{cause} more, but {unrest if wanted < most else 'autoscale allows no more'}")
-    not_enough = f"fewer have not been enough for {view.knobs.scale_down_after_s:g} s in a row"
-    return replace(now, reason=NO_FEWER if wanted == least else not_enough)
+    waiting = f"it waits until fewer have been enough for {view.knobs.scale_down_after_s:g} s"
+    return replace(now, reason=NO_FEWER if wanted == least else waiting)
 
 
 def _lack_of_room(place: int, disk_max: float, map: ShardMap, view: ClusterView) -> str:
