@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from math import ceil
 
-from bus_kv.protocol.autoscaling import Autoscaling, node_range, place_of
+from bus_kv.protocol.autoscaling import NODES_MAX, Autoscaling, node_range, place_of
 from bus_kv.protocol.shard_map import Node, NodeState, ShardMap
 from coordinator.balance.balancer import is_at_rest
 from coordinator.groups.roles import can_take, primary_zones
@@ -45,7 +45,8 @@ def observe_demand(map: ShardMap, view: ClusterView, now_ns: int) -> None:
     view.work.cores.add(cores, now_ns, AVERAGE_SHARE * knobs.scale_up_after_s)
     # Copies use CPU and disk space that the cluster does not need for long. So they neither start nor end this wait.
     if is_at_rest(map, view):
-        observe("needed nodes", state.wanted + 1, max(_demand(map, view, 1)), knobs.scale_up_after_s)
+        needed = min(max(_demand(map, view, 1)), NODES_MAX + 1)
+        observe("needed nodes", state.wanted + 1, needed, knobs.scale_up_after_s)
     has_failure = any(0 < place_of(id) < state.usable for id in view.down | view.full)
     fewest = state.wanted if has_failure else max(_demand(map, view, MARGIN))
     observe("enough nodes", fewest, state.wanted - 1, knobs.scale_down_after_s)
@@ -56,11 +57,11 @@ def observe_demand(map: ShardMap, view: ClusterView, now_ns: int) -> None:
 
 def _demand(map: ShardMap, view: ClusterView, fraction: float) -> tuple[int, int]:
     """Return the nodes that the load needs, and those that the disks need, at this fraction of the targets."""
-    pools, target = _disk_pools(map, view).values(), fraction * view.knobs.scale_disk
-    lacking = sum([max(ceil(sum(disks) / target) - len(disks), 0) for disks in pools])
-    for_disks = (
-        sum([len(d) for d in pools]) + lacking if lacking else ceil(sum([sum(disks) for disks in pools]) / target)
-    )
+    target = fraction * view.knobs.scale_disk
+    pools = [(sum(disks) / target, len(disks)) for disks in _disk_pools(map, view).values()]
+    for_disks = ceil(sum([needed for needed, _ in pools]))
+    if any(needed > nodes for needed, nodes in pools):  # room in another zone does not help
+        for_disks = sum([max(ceil(needed), nodes) for needed, nodes in pools])
     for_load = ceil(view.work.cores.value / (fraction * view.knobs.scale_cpu))
     # The autoscaler also runs the nodes that an operator has drained.
     idle = sum([node.state is NodeState.DRAINED and not is_surplus(id, map) for id, node in map.nodes.items()])

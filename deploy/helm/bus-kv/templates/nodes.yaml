@@ -7,7 +7,7 @@ metadata:
   labels:
     {{- include "bus-kv.labels" $node | nindent 4 }}
 spec:
-  {{- if not .Values.autoscale.enabled }}
+  {{- if not (.Values.autoscale).enabled }}
   replicas: {{ .Values.nodes.replicas }}
   {{- else }}
   {{- /* An upgrade keeps the current number. If it dropped the field, Kubernetes would reset it to 1. */}}

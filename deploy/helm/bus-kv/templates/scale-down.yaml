@@ -10,7 +10,7 @@ With autoscaling, the coordinator does both.
 {{- $surplus = append $surplus (printf "%s-%d" $name .) }}
 {{- end }}
 {{- $operator := dict "top" . "role" "operator" }}
-{{- range $step, $hook := ternary (dict "drain" "pre-upgrade" "remove" "post-upgrade") dict (and (gt (len $surplus) 0) (not .Values.autoscale.enabled)) }}
+{{- range $step, $hook := ternary (dict "drain" "pre-upgrade" "remove" "post-upgrade") dict (and (gt (len $surplus) 0) (not (.Values.autoscale).enabled)) }}
 ---
 apiVersion: batch/v1
 kind: Job
