@@ -1,6 +1,7 @@
 """How many nodes a cluster wants, and in which order it drains, announces and uses them."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +10,8 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.autoscaling import Autoscaling, place_of
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap
 from coordinator.admin.fields import check_autoscale
+from coordinator.admin.operations import Operations
+from coordinator.admin.verbs import Admin
 from coordinator.balance.capacity import observe_demand, with_autoscaling
 from tests.support.maps import a_node
 from tests.support.plans import map_of, view_of
@@ -126,6 +129,25 @@ def test_a_drain_is_cancelled_when_another_disk_is_full_and_does_not_soon_begin_
     assert (cluster.after(1).usable, cluster.map.nodes["n4"].state) == (4, NodeState.UP)
     cluster.view.full.clear()
     assert not cluster.after(50).is_draining
+
+
+def test_raising_the_least_nodes_cancels_a_drain() -> None:
+    cluster = draining_n4()
+    cluster.allow("4:9")
+    assert (cluster.after(1).usable, cluster.map.nodes["n4"].state) == (4, NodeState.UP)
+
+
+def test_an_operator_cannot_undrain_a_node_that_may_be_stopped() -> None:
+    cluster, respond = drained_n4(), Mock()
+    admin = Admin(cluster.view, Mock(), Mock(), Operations(), 1 << 20)
+    admin.on_request("undrain", b'{"node":"n4"}', cluster.map, 0, respond)
+    assert "raise the least nodes to 4" in str(respond.call_args)
+
+
+def test_a_restored_number_rises_to_cover_the_members() -> None:
+    cluster = Scaled(allowed="1:2")
+    cluster.map = replace(cluster.map, autoscaling=Autoscaling(2, 2, "outdated"))
+    assert cluster.after(0.1) == Autoscaling(3, 2, "the last of them has replicas")
 
 
 def test_a_node_stays_if_the_others_would_be_close_to_the_target() -> None:
