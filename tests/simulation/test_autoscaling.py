@@ -11,6 +11,7 @@ from coordinator.balance import capacity
 from tests.simulation.simulator import autoscaler
 from tests.simulation.simulator.autoscaler import KNOBS, LEAST, MOST, run_autoscaled
 from tests.simulation.simulator.world import Violation
+from tests.simulation.stage import Stage
 from tests.support.slow import slow
 
 
@@ -18,6 +19,18 @@ from tests.support.slow import slow
 def test_the_nodes_follow_the_load(seed: int) -> None:
     counts = run_autoscaled(seed)
     assert (min(counts), max(counts)) == (LEAST, MOST)
+
+
+def test_a_coordinator_that_is_cut_off_from_the_store_exports_no_number() -> None:
+    stage = Stage()
+    stage.connect()
+    (process,) = stage.cluster.coordinators
+    machine = process.machine
+    assert isinstance(machine, coordinator.CoordinatorMachine)
+    stage.cluster.order(stage.client, "config", autoscale="3:6")
+    stage.until(lambda: machine.wanted_nodes(process.now_ns) == 3, "the number")
+    process.cut_out = True
+    stage.until(lambda: machine.wanted_nodes(process.now_ns) is None, "the end of the number")
 
 
 def the_number_falls_before_the_drain(monkeypatch: pytest.MonkeyPatch) -> None:
