@@ -137,7 +137,8 @@ class Index:
         starts = self._starts
         # Descend, so that a split or a merge does not move the leaves that are still to come.
         for after, own in groupby(sorted(heads, reverse=True), lambda key: bisect_right(starts, key)):
-            self._update_leaf(after - 1, own, heads)
+            # Ascend within a leaf, or each new key would move all that came before it.
+            self._update_leaf(after - 1, reversed([*own]), heads)
 
     def _update_leaf(self, at: int, changed: Iterable[bytes], new_heads: Mapping[bytes, bytes]) -> None:
         leaf = self._leaves[at]
@@ -171,14 +172,36 @@ class Index:
         if expires_at < leaf.expires_at:
             self._schedule(expires_at, self._starts[at])
 
-    def replace(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes) -> None:
-        """Replace all keys in [start, end) by these ascending ones. `heads` has their packed heads."""
+    def add_missing(self, keys: list[bytes], heads: bytes) -> None:
+        """Add those of these ascending keys that the index lacks. `heads` has their packed heads.
+
+        Only the leaves that the keys belong to are rebuilt, however many lie between them.
+        """
+        end = len(keys)
+        while end:
+            at = bisect_right(self._starts, keys[end - 1]) - 1
+            leaf, first = self._leaves[at], bisect_left(keys, self._starts[at], 0, end)
+            merged: list[bytes] = []
+            packed, done = bytearray(), first
+            for i, key in enumerate(leaf.keys):
+                if done < end and keys[done] <= key:
+                    below = bisect_left(keys, key, done, end)
+                    merged += keys[done:below]
+                    packed += heads[done * _SIZE : below * _SIZE]
+                    done = bisect_right(keys, key, below, end)
+                merged.append(key)
+                packed += leaf.heads[i * _SIZE : (i + 1) * _SIZE]
+            self._replace(at, at + 1, merged + keys[done:end], bytes(packed) + heads[done * _SIZE : end * _SIZE])
+            end = first
+
+    def clear(self, start: bytes, end: bytes) -> None:
+        """Delete all keys in [start, end)."""
         first, last = self._span(start, end)
         below, above = self._leaves[first], self._leaves[last]
         below_keys, above_keys = below.keys, above.keys
         low, high = bisect_left(below_keys, start), bisect_left(above_keys, end)
-        keys = below_keys[:low] + keys + above_keys[high:]
-        self._replace(first, last + 1, keys, below.heads[: low * _SIZE] + heads + above.heads[high * _SIZE :])
+        keys = below_keys[:low] + above_keys[high:]
+        self._replace(first, last + 1, keys, below.heads[: low * _SIZE] + above.heads[high * _SIZE :])
 
     def _replace(self, first: int, end: int, keys: list[bytes], heads: bytes) -> None:
         """Replace the leaves [first, end) by as few as hold these keys, but at least one."""

@@ -263,12 +263,11 @@ class Table:
 
         The disk does not tell when a key was refreshed, so all count as refreshed by the newest refresh.
         """
-        newer = dict.fromkeys(self._absent.intersection(keys) if self._absent else (), b"")
-        for _, _, leaf in self._index.leaves(start, end):
-            newer |= {key: HEAD.pack(*head) for key, head in leaf.items()}
+        absent = self._absent.intersection(keys) if self._absent else ()
+        deleted = {key: b"" for key in absent if self._index.get(key) is None}
         total_bytes = self.index_bytes
-        self._index.replace(start, end, keys, heads)
-        self._index.update(newer)
+        self._index.add_missing(keys, heads)
+        self._index.update(deleted)
         self._index.note_refreshed(keys, self.refreshed)
         self._expected_bytes = max(total_bytes - self._index.bytes, 0)
         self.unindexed -= Ranges([start, end])
@@ -288,7 +287,7 @@ class Table:
         for key in [*filter(lost.has, self._index.extended)]:
             del self._index.extended[key]
         for start, end in lost.pairs:
-            self._index.replace(start, end, [], b"")
+            self._index.clear(start, end)
         self.unindexed -= lost
         self._expected_bytes *= bool(self.unindexed)
         self._absent = {key for key in self._absent if not lost.has(key)}

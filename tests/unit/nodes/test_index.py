@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from bisect import bisect_left
 
 import pytest
 
@@ -34,10 +35,13 @@ def test_the_index_agrees_with_a_sorted_dictionary(seed: int, leaf_keys_max: int
     for _ in range(150):
         start, end = map(key_of, sorted(pick.sample(range(400), 2)))
         keys = sorted(map(key_of, pick.sample(range(400), pick.choice([1, 5, 200]))))
-        if pick.random() < 0.1:
+        if (choice := pick.random()) < 0.1:
+            index.clear(start, end)
+            model = {key: own for key, own in model.items() if not start <= key < end}
+        elif choice < 0.3:
             new = {key: head() for key in keys if start <= key < end}
-            index.replace(start, end, [*new], b"".join([HEAD.pack(*own) for own in new.values()]))
-            model = {key: own for key, own in model.items() if not start <= key < end} | new
+            index.add_missing([*new], b"".join([HEAD.pack(*own) for own in new.values()]))
+            model = new | model
         else:
             deletes = pick.choice([0.1, 0.9])
             changes = {key: None if pick.random() < deletes else head() for key in keys}
@@ -53,6 +57,20 @@ def test_the_index_agrees_with_a_sorted_dictionary(seed: int, leaf_keys_max: int
         assert index.middle(start, end) == (inside[len(inside) // 2][0] if len(inside) > 1 else None)
         assert index.next_expiry_ms <= min([own[3] for own in model.values()], default=NEVER_MS)
     assert sorted(index.take_expired(500, 10**6)) == sorted(key for key, own in model.items() if own[3] <= 500)
+
+
+def test_many_new_keys_in_one_leaf_do_not_move_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    moved: list[int] = []
+
+    def place(keys: list[bytes], key: bytes) -> int:
+        at = bisect_left(keys, key)
+        moved.append(len(keys) - at)
+        return at
+
+    index = index_of({key_of(9999): (1, 1, 1, NEVER_MS, 0)})
+    monkeypatch.setattr("nodes.kv.index.bisect_left", place)
+    index.update(dict.fromkeys(map(key_of, range(1000)), HEAD.pack(1, 1, 1, NEVER_MS, 0)))
+    assert moved == [1] * 1000
 
 
 def test_deleted_keys_return_their_memory() -> None:

@@ -83,3 +83,22 @@ def test_what_was_read_from_disk_before_a_write_does_not_undo_it() -> None:
     table.fill(b"a", b"z", [b"a", b"b", b"c"], b"".join([HEAD.pack(3, 1, seq, NEVER_MS, 0) for seq in (1, 2, 3)]))
     new, old = (Unread(100), 1, 10, None), (Unread(3), 1, 3, None)
     assert [*map(table.get, [b"a", b"b", b"c", b"d", b"n"])] == [new, None, old, None, new]
+
+
+def test_a_page_of_keys_leaves_the_other_keys_of_its_range_alone() -> None:
+    """A learner may have logged millions of keys before it reads the last page, which reaches to the end."""
+    table = Table(ON_DISK, 0, 4)
+    table.apply(write(*[b"n%03d" % i for i in range(100)], seq=10), (), 100, 0)
+    before = [leaf for *_, leaf in table.index().leaves(b"n010", b"n090")][1:-1]
+    table.fill(b"a", b"z", [b"a", b"y"], HEAD.pack(3, 1, 1, NEVER_MS, 0) * 2)
+    after = [leaf for *_, leaf in table.index().leaves(b"n010", b"n090")][1:-1]
+    assert [*map(id, after)] == [*map(id, before)] != []
+    assert table.index().sizes(b"a", b"z")[0] == 102
+
+
+def test_a_key_that_was_deleted_and_written_again_survives_its_page() -> None:
+    table = Table(ON_DISK, 0, 4)
+    table.apply({b"a": None}, (), -1, 0)
+    table.apply(write(b"a", seq=10), (), 1, 0)
+    table.fill(b"a", b"z", [b"a"], HEAD.pack(3, 1, 1, NEVER_MS, 0))
+    assert known(table, b"a")[2] == 10
