@@ -39,6 +39,7 @@ async def chaos(
     groups: Annotated[int, typer.Option(min=1, max=GROUPS_MAX, help="number of groups")] = 1,
     plain: Annotated[int, typer.Option(min=0, max=4, help="how many of the 4 clients use plain NATS requests")] = 2,
     transactions: Annotated[bool, typer.Option("--transactions", help="also run cross-shard transactions")] = False,
+    readers: Annotated[bool, typer.Option("--readers", help="also run a watch and backups")] = False,
     light: Annotated[bool, typer.Option("--light", help="save CPU time: light load while a fault lasts")] = False,
     seed: Annotated[int | None, typer.Option(help="schedule seed (default: random)")] = None,
     report: Annotated[Path, typer.Option(help="JSON report file")] = Path("chaos-report.json"),
@@ -61,7 +62,8 @@ async def chaos(
     no request was applied twice, and that reads at ONE are as fresh as they claim. With `--transactions`,
     additional clients append to lists and transfer money between accounts. All transactions must be strictly
     serializable, and the total balance must never change. With `--groups`, some transactions stay within one group
-    and others need a two-phase commit.
+    and others need a two-phase commit. With `--readers`, a watch and the history in a series of backups must have
+    every change once, and each backup must be one moment.
 
     "accepted" is the time from an injection until every shard accepts writes again. "standstill" is the longest
     time without an accepted write. After a violation, the exit code is 1, and the cluster's data and the history
@@ -104,7 +106,7 @@ async def chaos(
     seed = secrets.randbelow(1 << 32) if seed is None else seed
     shards = max(shards, groups)
     keys = max(keys, shards)
-    plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions, groups, light)
+    plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions, groups, light, readers)
     clients = f"{plain} of 4 clients use plain NATS requests"
     call.out.note(f"seed {plan.seed}; {len(faults)} fault(s), {times} time(s) each; {clients}")
     document: dict[str, Any] = {**asdict(plan), "faults": []}

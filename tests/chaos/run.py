@@ -6,6 +6,7 @@ import asyncio
 import json
 import random
 from bisect import bisect_left
+from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from math import inf
@@ -20,6 +21,7 @@ from tests.chaos.cycles import check_transactions
 from tests.chaos.faults import SHARDS_MIN, move_calmly
 from tests.chaos.history import Call, Evidence, Logged, Outcome
 from tests.chaos.load import PLAIN_CLIENTS, Load
+from tests.chaos.readers import Readers
 from tests.chaos.transactions import TransactionLoad
 
 if TYPE_CHECKING:
@@ -68,6 +70,8 @@ class Plan:
     groups: int = 1
     light: bool = False
     """Whether the load is light from each strike until the recovery, and transactions are rare."""
+    readers: bool = False
+    """Whether a watch and backups run beside the load."""
 
 
 @dataclass(slots=True)
@@ -98,6 +102,7 @@ class Report:
     transactions: list[Transaction] = field(default_factory=list)
     hand_overs: dict[int, SeenHandOver] = field(default_factory=dict)
     disks: Disks | None = None
+    readers: Readers | None = None
 
     def count(self, *outcomes: Outcome) -> int:
         return sum(call.outcome in outcomes for call in self.calls)
@@ -155,6 +160,8 @@ class Report:
                 (i.standstill_s for i in self.injections if i.standstill_s is not None), default=None
             ),
             "disks_counted": self.disks.counted if self.disks else 0,
+            "watched": len(self.readers.watched) if self.readers else 0,
+            "backups": len(self.readers.backups) if self.readers else 0,
             "hand_overs": self.hand_over_waits(),
             "judged": self.verdict is not None,
             "lost": self.verdict.lost if self.verdict else None,
@@ -189,7 +196,8 @@ class Trial:
         extra = [self._transactions.run] if plan.transactions else []
         self._load = Load(plan.keys, plan.shards, seed, plan.plain, extra, plan.groups, plan.light)
         history = self._transactions.ledger.history
-        self.report = Report(fault.name, self._load.calls, transactions=history)
+        readers = Readers(folder / "backups") if plan.readers else None
+        self.report = Report(fault.name, self._load.calls, transactions=history, readers=readers)
         """The measurements so far. They remain valid if the run is cancelled."""
 
     async def run(self) -> Verdict:
@@ -205,6 +213,7 @@ class Trial:
             verdict = check_history(self.report.calls, found.log)
             verdict.violations += check_evidence(found, self.report.calls)
             verdict.violations += check_transactions(self.report.transactions)
+            verdict.violations += self.report.readers.check(found.log, self.report.calls) if self.report.readers else []
         verdict.violations += self.report.disks.violations if self.report.disks else []
         self.report.verdict = verdict
         if not verdict.is_good:
@@ -224,10 +233,15 @@ class Trial:
         )
         self.report.hand_overs = cluster.events.hand_overs
         self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
-        async with cluster, bus_kv.connect(options=cluster.connection) as db:
+        async with cluster, bus_kv.connect(options=cluster.connection) as db, AsyncExitStack() as stack:
             try:
                 await cluster.wait_whole(db)
-                return await self._run_load(cluster, db)
+                if readers := self.report.readers:
+                    await stack.enter_async_context(readers.running(cluster.connection))
+                evidence = await self._run_load(cluster, db)
+                if readers:
+                    await readers.until_current(len(evidence.log))
+                return evidence
             except FAILURES as error:
                 return str(error) or type(error).__name__
 
