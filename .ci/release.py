@@ -83,12 +83,10 @@ def release(version: str, folder: Path) -> None:
         git("merge", "--ff-only", last)
         undo.pop_all()
 
-    files = [DIST / file.name for file in built]
     print(f"{tag} is tagged, and {branch} goes on as {following}.\n")
-    print_checksums(files)
-    print("\nNothing was pushed. To publish the release:")
+    print_checksums([DIST / file.name for file in built])
+    print("\nNothing was pushed. Push the tag, and .github/workflows/release.yml publishes the release:")
     print(f"  git push --atomic origin {branch} {tag}")
-    print(f"  twine upload {' '.join(map(str, files))}")
 
 
 def check(version: str, old: str, branch: str) -> None:

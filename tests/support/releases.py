@@ -1,4 +1,4 @@
-"""Finds the last release in the git history, installs it beside the present tree, and runs both in a cluster."""
+"""Finds a release in the git history, installs it beside the present tree, and runs both in a cluster."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from bus_kv.protocol.format import FIRST_RELEASES, FORMAT_OLDEST
 from tests.support.cluster import Cluster
 from tests.support.command import REPOSITORY, environment
 from tests.support.fork import fork_module
 
 CACHE = REPOSITORY / ".tools" / "releases"
+OLDEST = FIRST_RELEASES[FORMAT_OLDEST]
 _DESCRIBE = "import bus_kv, bus_kv.protocol.format as f; print(bus_kv.__version__, f.FORMAT, f.__file__)"
 
 
@@ -29,22 +31,23 @@ class Release:
     """An interpreter that imports this release. It must run with `isolated_environment`, outside the repository."""
     version: str
     format: int
+    servers: Path
+    """The folder with its `nodes` and `coordinator`. Release 0.2.0 has them in site-packages instead."""
 
 
 def isolated_environment() -> dict[str, str]:
     return {name: text for name, text in environment().items() if name != "PYTHONPATH"}
 
 
-def last_release(repository: Path = REPOSITORY) -> str | None:
-    """Return $BUS_KV_PREVIOUS, or the newest tag, or the newest release commit: a clone may lack the tags."""
+def find_release(version: str | None = None, repository: Path = REPOSITORY) -> str | None:
+    """Return $BUS_KV_PREVIOUS, or the commit of a release (default: the last one). A clone may lack the tags."""
     if ref := os.environ.get("BUS_KV_PREVIOUS"):
         return ref
     if not (repository / ".git").exists():
         return None
-    if _run("git", "tag", "--merged", "HEAD", "--list", "v*", cwd=repository):
-        return _run("git", "describe", "--tags", "--abbrev=0", "--match", "v*", cwd=repository)
+    pattern = re.escape(version) if version else r"\d+\.\d+\.\d+"
     commits = _run("git", "log", "--format=%H %s", cwd=repository)
-    found = re.search(r"^(\w+) Release \d+\.\d+\.\d+$", commits, re.MULTILINE)
+    found = re.search(rf"^(\w+) Release {pattern}$", commits, re.MULTILINE)
     return found[1] if found else None
 
 
@@ -74,7 +77,7 @@ def _install(ref: str) -> Release:
         stamp.write_text(libraries)
     version, format, path = _run(python, "-c", _DESCRIBE, cwd=venv).split(maxsplit=2)
     assert Path(path).is_relative_to(venv), f"release {ref} imports {path}"
-    return Release(python, version, int(format))
+    return Release(python, version, int(format), Path(path).parents[1] / "_servers")
 
 
 def _run(*argv: str, cwd: Path) -> str:
@@ -84,15 +87,16 @@ def _run(*argv: str, cwd: Path) -> str:
 
 
 @pytest.fixture
-def previous() -> Release:
-    ref = last_release()
+def previous(request: pytest.FixtureRequest) -> Release:
+    """The oldest release that this tree can upgrade. With the indirect parameter None, the last release."""
+    ref = find_release(getattr(request, "param", OLDEST))
     if ref is None:
-        pytest.skip("the git history has no release; set BUS_KV_PREVIOUS to test against a commit")
+        pytest.skip("the git history lacks the release; set BUS_KV_PREVIOUS to test against a commit")
     return install(ref)
 
 
 NEW_KNOBS = ("--knob=refill_wait_s=",)
-"""Settings of test clusters that the previous release does not have."""
+"""Settings of test clusters that release 0.2.0 does not have."""
 
 
 class MixedCluster(Cluster):
@@ -107,7 +111,8 @@ class MixedCluster(Cluster):
         path = self._log_path(name)
         self._logs_read[name] = path.stat().st_size if path.exists() else 0
         arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
+        env = isolated_environment() | {"PYTHONPATH": str(self.previous.servers)}
         self._processes[name] = fork_module(
-            arguments, isolated_environment(), self.folder, path, path, fresh=True, python=self.previous.python
+            arguments, env, self.folder, path, path, fresh=True, python=self.previous.python
         )
         return None

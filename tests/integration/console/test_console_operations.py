@@ -255,7 +255,7 @@ async def test_sigterm_ends_open_streams_and_a_backup(cluster: Cluster, tmp_path
 
 
 @pytest.mark.slow
-async def test_an_upgrade_from_the_last_release(
+async def test_an_upgrade_from_the_last_format(
     previous: Release,  # noqa: F811
     nats_url: str,
     root: str,
@@ -281,8 +281,6 @@ async def test_an_upgrade_from_the_last_release(
             nodes = (await web.shown("cluster", shows_both))["nodes"]
             assert [node["release"] for node in nodes] == [previous.version, bus_kv.__version__]
             assert "--backups" in await refusal(web, kind="backup")
-            if previous.format == FORMAT:
-                return
             assert "mixed releases" in await refusal(web, kind="upgrade")
 
             cluster.old.clear()

@@ -99,6 +99,14 @@ def test_a_release_is_a_tagged_commit_and_a_development_version(released: Path):
     assert "describe the changes" in make(released, "release", "90.2.1").stderr
 
 
+def test_the_workflow_that_publishes_a_tag_passes_its_linter():
+    if shutil.which("actionlint") is None:
+        pytest.skip("actionlint is not installed")
+    workflow = REPOSITORY / ".github" / "workflows" / "release.yml"
+    linted = subprocess.run(["actionlint", workflow], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert linted.returncode == 0, linted.stdout + linted.stderr
+
+
 def test_another_clone_builds_the_same_bytes(released: Path, tmp_path: Path):
     git(tmp_path, "clone", f"--branch=v{VERSION}", released, ".")
     assert make(tmp_path, "dist", umask=0o077).returncode == 0

@@ -13,7 +13,7 @@ TESTS = (
     "tests/integration/docs/test_examples.py::test_the_readme_and_the_guides_for_python",
     "tests/integration/commands/test_cli.py::test_help",
     "tests/integration/operations/test_rolling_restart.py::test_without_nats_processes_are_alive_but_not_ready",
-    "tests/integration/upgrade/test_formats.py::test_the_last_release_is_found_with_and_without_tags",
+    "tests/integration/upgrade/test_formats.py::test_a_release_is_found_by_its_commit",
 )
 """Between them they use a server, nodes, a client, help texts, HTTP and git."""
 

@@ -28,7 +28,7 @@ from nodes.node import NodeMachine
 from tests.support.active_coordinator import MAP, Coordinator, halts
 from tests.support.cluster import cluster_on
 from tests.support.maps import a_group, a_map, a_node
-from tests.support.releases import last_release
+from tests.support.releases import find_release
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -212,17 +212,16 @@ async def test_processes_end_before_they_join_a_cluster_of_a_newer_format(nats_u
         assert json.loads((await bucket.get("map")).value or b"") == FUTURE
 
 
-def test_the_last_release_is_found_with_and_without_tags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_release_is_found_by_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def git(*arguments: str) -> str:
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
         return subprocess.check_output(["git", *identity, *arguments], cwd=tmp_path, text=True)
 
     monkeypatch.delenv("BUS_KV_PREVIOUS", raising=False)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")  # the user may sign commits and tags
-    assert last_release(tmp_path) is None
+    assert find_release(None, tmp_path) is None
     git("init", "--quiet")
     for subject in ("Release 0.2.0", "Release 0.3.0", "Release 0.3.0 had a bug"):
         git("commit", "--quiet", "--allow-empty", "--message", subject)
-    assert last_release(tmp_path) == git("rev-parse", "HEAD~").strip()
-    git("tag", "v0.3.0", "HEAD~")
-    assert last_release(tmp_path) == "v0.3.0"
+    assert find_release(None, tmp_path) == git("rev-parse", "HEAD~").strip()
+    assert find_release("0.2.0", tmp_path) == git("rev-parse", "HEAD~2").strip()

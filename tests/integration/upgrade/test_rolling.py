@@ -1,4 +1,4 @@
-"""A cluster of the last release is upgraded to the present tree under load, goes back, and is upgraded again."""
+"""A cluster of an earlier release is upgraded to the present tree under load, goes back, and is upgraded again."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from tests.support.command import DEADLINE_S, environment
-from tests.support.releases import MixedCluster, Release, isolated_environment, previous  # noqa: F401
+from tests.support.releases import OLDEST, MixedCluster, Release, isolated_environment, previous  # noqa: F401
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -87,6 +87,7 @@ async def client(cluster: Cluster, python: str, name: str) -> AsyncIterator[Call
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("previous", [OLDEST, None], ids=["oldest", "last"], indirect=True)
 async def test_a_rolling_upgrade_fails_no_write_and_loses_none(
     previous: Release,  # noqa: F811
     nats_url: str,
