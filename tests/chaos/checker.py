@@ -47,15 +47,15 @@ def check_history(calls: Sequence[Call], log: Sequence[Logged], groups: Mapping[
         *_check_deletes(calls, log),
         *_check_atomic(calls, log),
     ]
-    rows = _by_key(log)
-    for key, key_calls in sorted(_by_key(calls).items()):
+    rows = grouped_by_key(log)
+    for key, key_calls in sorted(grouped_by_key(calls).items()):
         violations += _KeyHistory(key, key_calls, rows[key]).check()
     return Verdict(len(lost), [*violations, *_check_ages(calls, groups or {})])
 
 
 def check_without_log(calls: Sequence[Call]) -> Iterator[str]:
     """Check the history of a cluster that never healed, against the part of the log that the replies reveal."""
-    for key, key_calls in sorted(_by_key(calls).items()):
+    for key, key_calls in sorted(grouped_by_key(calls).items()):
         rows = {
             c.version: Logged(c.version, c.kind, key, c.value if c.is_write else c.read)
             for c in sorted(key_calls, key=lambda call: call.is_write)
@@ -70,7 +70,7 @@ def check_without_log(calls: Sequence[Call]) -> Iterator[str]:
     yield from _check_ages(calls, {})
 
 
-def _by_key(items: Iterable[Keyed]) -> defaultdict[bytes, list[Keyed]]:
+def grouped_by_key(items: Iterable[Keyed]) -> defaultdict[bytes, list[Keyed]]:
     by_key: defaultdict[bytes, list[Keyed]] = defaultdict(list)
     for item in items:
         by_key[item.key].append(item)
@@ -357,7 +357,7 @@ def _check_ages(calls: Sequence[Call], groups: Mapping[int, object]) -> Iterator
 
 def check_evidence(evidence: Evidence, calls: Sequence[Call]) -> Iterator[str]:
     """Check that the values, the histories and the replicas of a healed cluster agree with its log."""
-    rows = _by_key(sorted(evidence.log, key=lambda row: row.version))
+    rows = grouped_by_key(sorted(evidence.log, key=lambda row: row.version))
     for row in evidence.log:
         if row.kind not in (Kind.PUT, Kind.DELETE):  # the load sets no TTL
             yield f"no client requested {row}"

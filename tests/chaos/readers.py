@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import accumulate, zip_longest
@@ -16,6 +15,7 @@ from bus_kv.errors import BusKVError
 from bus_kv.tools.backup.folder import BackupError, Folder, rows_of
 from bus_kv.tools.backup.state import chains, state
 from bus_kv.tools.backup.take import Backup
+from tests.chaos.checker import grouped_by_key
 from tests.chaos.cluster import in_time
 from tests.chaos.history import Logged, printable
 
@@ -100,6 +100,7 @@ class Readers:
 
     def check(self, log: Sequence[Logged], calls: Sequence[Call]) -> Iterator[str]:
         """Read the backups, and compare them and the watch with the complete log."""
+        log = [Logged(row.version, row.kind, row.key, row.value) for row in log]  # readers do not see the client
         changes: list[Logged] = []
         for backup in self.backups:
             manifest = self._folder.manifest(backup.id)
@@ -116,16 +117,9 @@ def _logged(tables: Iterable[object]) -> list[Logged]:
     return [Logged((row.epoch, row.seq), row.op, row.key, row.value) for row in rows]
 
 
-def _by_key(rows: Iterable[Logged]) -> defaultdict[bytes, list[Logged]]:
-    found = defaultdict(list)
-    for row in rows:
-        found[row.key].append(Logged(row.version, row.kind, row.key, row.value))
-    return found
-
-
 def check_changes(reader: str, changes: Sequence[Logged], log: Sequence[Logged]) -> Iterator[str]:
     """Check that a reader has each change of the log once, in order per key."""
-    own, logged = _by_key(changes), _by_key(log)
+    own, logged = grouped_by_key(changes), grouped_by_key(log)
     for key in sorted(own.keys() | logged.keys()):
         for found, expected in zip_longest(own[key], logged[key]):
             if found != expected:
@@ -141,7 +135,7 @@ def check_moments(backups: Sequence[TakenBackup], log: Sequence[Logged], calls: 
     writes = {(c.key, c.version): c for c in calls if c.is_acknowledged_write and c.level != "one"}
     lives: dict[bytes, dict[Logged | None, list[tuple[float, float]]]] = {}
     """Key → record, or None for absent → the times in which the key may have had that state."""
-    for key, rows in _by_key(log).items():
+    for key, rows in grouped_by_key(log).items():
         own = [writes.get((key, row.version)) for row in rows]
         begins_ns = accumulate([call.invoked_ns if call else 0 for call in own], max, initial=0)
         ends_ns = accumulate([(call and call.returned_ns) or inf for call in own[::-1]], min, initial=inf)
