@@ -241,7 +241,8 @@ class CoordinatorMachine:
         self._failovers.update_view()
         now_ms = context.now_ns // MILLISECOND_NS
         system_ms = self.config.clock() if self.config.clock else now_ms
-        view.clocks.compare(system_ms - now_ms, len(self.map.nodes))
+        unheard = self.map.nodes.keys() - view.beats.keys() - view.down
+        view.clocks.compare(system_ms - now_ms, len(self.map.nodes), awaits_votes=bool(unheard))
         view.now_ms = now_ms + view.clocks.ahead_ms
         wanted = next_map(self.map, view, self.knobs, self.config.nonce)
         if wanted is not self.map:

@@ -49,9 +49,11 @@ class Clocks:
         """Node -> its process, and its clock offset in the last two heartbeats. A delayed heartbeat makes a clock
         look slow, so the greater offset counts."""
         self.ahead_ms = 0
-        """The median offset. With an even number of clocks it is the lower one, so that no record expires early."""
+        """The median offset. With an even number of clocks it is the lower one, which spares the existing records."""
         self.is_agreed = False
         """Whether a majority of all clocks is near the median. Unknown clocks count against it."""
+        self.is_undecided = False
+        """Whether the median is a single clock or a tie, and a further node may yet vote."""
         self.off: dict[str, int] = {}
         """Node with a wrong clock -> milliseconds ahead of the median."""
 
@@ -61,13 +63,14 @@ class Clocks:
             run, _, before_ms = self._offsets.get(beat.node, (beat.run, 0, ahead_ms))
             self._offsets[beat.node] = (beat.run, before_ms if run == beat.run else ahead_ms, ahead_ms)
 
-    def compare(self, own_ahead_ms: int, nodes: int) -> None:
-        """Find the wrong clocks in a cluster of this many nodes."""
+    def compare(self, own_ahead_ms: int, nodes: int, *, awaits_votes: bool = False) -> None:
+        """Find the wrong clocks in a cluster of this many nodes. `awaits_votes`: a node is neither heard nor down."""
         ahead_ms = {node: max(last_two) for node, (_, *last_two) in sorted(self._offsets.items())}
         votes = sorted([own_ahead_ms, *ahead_ms.values()])
         self.ahead_ms = votes[(len(votes) - 1) // 2]
         near = [ms for ms in votes if abs(ms - self.ahead_ms) <= self._skew_max_ms]
         self.is_agreed = 2 * len(near) > max(len(votes), nodes + 1)
+        self.is_undecided = awaits_votes and 2 * len(near) <= max(len(votes), 2)
         off = {node: ms - self.ahead_ms for node, ms in ahead_ms.items()}
         # Hysteresis: a clock near the limit must not cause repeated changes of primary.
         self.off = {

@@ -315,7 +315,7 @@ class Failovers:
         self._send([self.attempts[group.id] for group in groups])
 
     def _send(self, attempts: list[Attempt]) -> None:
-        """Send the seals of each attempt, or its `open` once it is sealed and the old lease has ended."""
+        """Send each attempt's seals, or its `open` once it is sealed, the old lease has ended and the time is known."""
         context, clocks = self._context, self._view.clocks
         for attempt in attempts:
             group = attempt.group
@@ -326,7 +326,7 @@ class Failovers:
                         context.calls.ask(
                             member.node, Seal(group, member.incarnation), bind(self._on_reply, attempt, member)
                         )
-            elif not attempt.opened and context.now_ns >= attempt.open_from_ns:
+            elif not attempt.opened and context.now_ns >= attempt.open_from_ns and not clocks.is_undecided:
                 primary = group.member(group.primary)
                 assert primary is not None, "a primary is a member"
                 source, best = attempt.newest_log(primary)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
+from coordinator.groups.detector import Monitor
 from coordinator.view import Clocks
 from nodes.replication.log import ReplicatedLog
 from tests.simulation.simulator.cluster import WRONG_NS
@@ -12,7 +15,7 @@ from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.traces import Story
 
 if TYPE_CHECKING:
-    import pytest
+    from bus_kv.protocol.messages.heartbeat import Heartbeat
 
 HOUR_MS = 3_600_000
 
@@ -118,6 +121,27 @@ def test_a_log_that_is_ahead_goes_back_with_the_next_epoch() -> None:
     story.until(lambda: apple(story) is None)
 
 
+@pytest.mark.parametrize("heard", [(), ("n1",)], ids=["alone", "tied"])
+def test_a_new_group_does_not_begin_by_one_slow_clock(heard: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """A TTL that begins weeks in the past ends as soon as the time is corrected (seed 62108)."""
+    story = Story(is_ready=False)
+    cluster, accept = story.cluster, Monitor._accept
+    story.until(lambda: "g1" in cluster.map().groups)
+
+    def accept_some(self: Monitor, beat: Heartbeat, is_periodic: bool) -> None:
+        if beat.node in heard:
+            accept(self, beat, is_periodic)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Monitor, "_accept", accept_some)
+        restart(story, "c1", -WRONG_NS)
+        story.until(lambda: cluster.map().groups["g1"].epoch > 1)
+        story.put("apple", "1", ttl_ms=HOUR_MS)
+        story.rest(1500)
+    story.until(lambda: bool(story.replies))
+    assert apple(story) == b"1"
+
+
 def test_a_primary_that_trusts_its_own_clock_loses_the_record(monkeypatch: pytest.MonkeyPatch) -> None:
     begin = ReplicatedLog.open
 
@@ -126,7 +150,7 @@ def test_a_primary_that_trusts_its_own_clock_loses_the_record(monkeypatch: pytes
         begin(self, group, self.now_ns // 1_000_000, opened)
 
     monkeypatch.setattr(ReplicatedLog, "open", by_own_clock)
-    monkeypatch.setattr(Clocks, "compare", lambda *_: None)
+    monkeypatch.setattr(Clocks, "compare", lambda *_, **__: None)
     story = with_a_wrong_clock_on("n2")
     leave_alone(story, "n2")
     assert apple(story) is None

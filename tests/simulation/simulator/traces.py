@@ -29,7 +29,7 @@ FOLDER = Path(__file__).parent.parent / "traces"
 class Story:
     """A cluster without random faults, and its trace."""
 
-    def __init__(self, nodes: int = 3) -> None:
+    def __init__(self, nodes: int = 3, *, is_ready: bool = True) -> None:
         knobs = Knobs(
             heartbeat_interval_s=1.0,
             layout_wait_s=0.5,
@@ -44,9 +44,10 @@ class Story:
         self.replies: list[Any] = []
         self.cluster.start()
         self.client = self.cluster.start_client("client", self._on_done)
-        self.until(lambda: self.cluster.is_at_rest)
-        self.world.run_until(self.world.now_ns + 2 * SECOND_NS)
-        self.warm_up()
+        if is_ready:
+            self.until(lambda: self.cluster.is_at_rest)
+            self.world.run_until(self.world.now_ns + 2 * SECOND_NS)
+            self.warm_up()
 
     def warm_up(self) -> None:
         """Let the client read the map before the story begins."""

@@ -9,12 +9,12 @@ NOW_MS = 1_000_000_000
 FAR_MS = 40 * 86_400_000
 
 
-def clocks_of(*ahead_ms: int, own_ms: int = 0, nodes: int = 0) -> Clocks:
+def clocks_of(*ahead_ms: int, own_ms: int = 0, nodes: int = 0, awaits_votes: bool = False) -> Clocks:
     """Compare the clocks after one heartbeat each from n1, n2, … with these offsets."""
     clocks = Clocks(10_000)
     for i, ms in enumerate(ahead_ms, 1):
         clocks.on_heartbeat(beat(f"n{i}", ms), NOW_MS)
-    clocks.compare(own_ms, nodes or len(ahead_ms))
+    clocks.compare(own_ms, nodes or len(ahead_ms), awaits_votes=awaits_votes)
     return clocks
 
 
@@ -43,6 +43,14 @@ def test_the_earlier_of_two_clocks_wins_without_agreement() -> None:
     for own_ms, node_ms in ((0, FAR_MS), (FAR_MS, 0)):
         clocks = clocks_of(node_ms, own_ms=own_ms)
         assert (clocks.ahead_ms, clocks.is_agreed) == (0, False)
+
+
+def test_one_clock_or_a_tie_decides_only_if_no_other_vote_can_come() -> None:
+    for known in ((), (-FAR_MS,), (-FAR_MS, -FAR_MS, 0)):
+        assert clocks_of(*known, nodes=5, awaits_votes=True).is_undecided
+        assert not clocks_of(*known, nodes=5).is_undecided
+    for known in ((0,), (-FAR_MS, 0)):
+        assert not clocks_of(*known, nodes=5, awaits_votes=True).is_undecided
 
 
 def test_unknown_clocks_count_against_agreement() -> None:
