@@ -49,8 +49,8 @@ def test_one_clock_or_a_tie_decides_only_if_no_other_vote_can_come() -> None:
     for known in ((), (-FAR_MS,), (-FAR_MS, -FAR_MS, 0)):
         assert clocks_of(*known, nodes=5, awaits_votes=True).is_undecided
         assert not clocks_of(*known, nodes=5).is_undecided
-    for known in ((0,), (-FAR_MS, 0)):
-        assert not clocks_of(*known, nodes=5, awaits_votes=True).is_undecided
+    for enough in ((0,), (-FAR_MS, 0)):
+        assert not clocks_of(*enough, nodes=5, awaits_votes=True).is_undecided
 
 
 def test_unknown_clocks_count_against_agreement() -> None:
