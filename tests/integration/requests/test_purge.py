@@ -169,7 +169,11 @@ async def test_a_purge_needs_format_2(nats_url: str, tmp_path: Path) -> None:
             await db.purge("key")
         assert_failure(await cluster.bus.ask("purge", key="key"), "PRECONDITION_FAILED", 412, says="upgrade finish")
         await cluster.admin("upgrade", finish=True)
-        await cluster.until_ok("purge", key="key")
+
+        async def is_purged() -> bool:  # the reply of the coordinator can overtake the new map
+            return (await cluster.until_ok("purge", or_code="PRECONDITION_FAILED", key="key")).get("code") is None
+
+        await until(is_purged)
         assert [past.op async for past in db.history("key")] == ["purge"]
 
 
