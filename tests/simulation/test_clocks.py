@@ -142,6 +142,16 @@ def test_a_new_group_does_not_begin_by_one_slow_clock(heard: tuple[str, ...], mo
     assert apple(story) == b"1"
 
 
+def test_a_tie_of_clocks_does_not_wait_for_nodes_that_are_down() -> None:
+    story = Story(is_ready=False)
+    cluster = story.cluster
+    story.until(lambda: "g1" in cluster.map().groups)
+    for name in ("n2", "n3"):
+        cluster.peers[name].crash()
+    restart(story, "c1", -WRONG_NS)
+    story.until(lambda: (replica := cluster.replica("n1", "g1")) is not None and replica.log.opened_epoch > 1)
+
+
 def test_a_primary_that_trusts_its_own_clock_loses_the_record(monkeypatch: pytest.MonkeyPatch) -> None:
     begin = ReplicatedLog.open
 
