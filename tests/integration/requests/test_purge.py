@@ -170,10 +170,11 @@ async def test_a_purge_needs_format_2(nats_url: str, tmp_path: Path) -> None:
         assert_failure(await cluster.bus.ask("purge", key="key"), "PRECONDITION_FAILED", 412, says="upgrade finish")
         await cluster.admin("upgrade", finish=True)
 
-        async def is_purged() -> bool:  # the reply of the coordinator can overtake the new map
-            return (await cluster.until_ok("purge", or_code="PRECONDITION_FAILED", key="key")).get("code") is None
+        async def node_has_the_new_map() -> bool:  # the reply of the coordinator can overtake it
+            return bool((await cluster.until_ok("map", cached=True))["format"] == 2)
 
-        await until(is_purged)
+        await until(node_has_the_new_map)
+        await cluster.until_ok("purge", key="key")
         assert [past.op async for past in db.history("key")] == ["purge"]
 
 
