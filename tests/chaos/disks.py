@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from time import monotonic_ns
 from typing import TYPE_CHECKING
 
 from bus_kv.knobs import Knobs
@@ -34,6 +35,10 @@ class Disks:
         """Disk -> group -> the greatest end of its log so far. A wiped disk keeps its entry under another name."""
         self._groups: dict[int, str] = {}
         """Epoch -> its group."""
+        self._replicas: dict[str, set[str]] = {}
+        """Node -> the groups in its log when it was last read."""
+        self._deleted_ns: dict[str, int] = {}
+        """Group -> when a read last found that a node had deleted its replica."""
         self.counted = 0
         self.violations: list[str] = []
 
@@ -46,9 +51,12 @@ class Disks:
             is_complete &= self._read(node)
             if (holders := self._holders(call.version)) >= self._floor:
                 break
-        # A repeated request may return a version whose epoch no log ended in when it was read.
-        if holders < self._floor and not (is_complete and call.version[0] in self._groups):
-            return
+        if holders < self._floor:
+            # A repeated request may return a version whose epoch no log ended in when it was read.
+            # A reply may also be read so late that its shard has moved on, and a log that had it is deleted.
+            group = self._groups.get(call.version[0])
+            if not is_complete or group is None or call.invoked_ns < self._deleted_ns.get(group, 0):
+                return
         self.counted += 1
         if holders < self._floor and len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(f"durability: [{call}] is on {holders} of {self._floor} disks")
@@ -71,6 +79,9 @@ class Disks:
                 rows = db.execute(_ENDS_SQL).fetchall()
         except sqlite3.Error:
             return False
+        groups = {group for group, _, _ in rows}
+        self._deleted_ns |= dict.fromkeys(self._replicas.get(node, groups) - groups, monotonic_ns())
+        self._replicas[node] = groups
         ends = self._ends.setdefault(node, {})
         for group, epoch, last in rows:
             self._groups[epoch] = group
@@ -80,4 +91,5 @@ class Disks:
     def before_wipe(self, node: str) -> None:
         """Remember what a disk had. A reply that it acknowledged may still be on its way."""
         self._read(node)
+        self._replicas.pop(node, None)
         self._ends[f"{node}/{len(self._ends)}"] = self._ends.pop(node, {})
