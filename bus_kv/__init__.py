@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.status import ClusterStats, Health
     from bus_kv.runtime.connection import ConnectOptions
 
-__version__ = "0.3.0"
+__version__ = "0.4.0.dev0"
 
 __all__ = [
     "BlockingCluster",

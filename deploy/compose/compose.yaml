@@ -17,7 +17,7 @@ x-environment: &environment
   OTEL_EXPORTER_OTLP_TRACES_ENDPOINT: http://jaeger:4318/v1/traces
 
 x-server: &server
-  image: bus-kv:0.3.0
+  image: bus-kv:0.4.0.dev0
   pull_policy: never
   restart: unless-stopped
   init: true
