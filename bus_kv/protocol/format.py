@@ -11,16 +11,16 @@ from typing import Any, TypeAlias
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.codec import Count
 
-FORMAT = 2
+FORMAT = 3
 """The newest format that this release reads and writes."""
-FORMAT_OLDEST = max(FORMAT - 1, 1)
+FORMAT_OLDEST = FORMAT - 1
 """The oldest format that this release reads and writes (V3)."""
 
 Formats: TypeAlias = tuple[Count, Count]
 """The oldest and the newest format that a process can use."""
 FORMATS: Formats = (FORMAT_OLDEST, FORMAT)
 
-FIRST_RELEASES = {1: "0.2.0", 2: "0.3.0"}
+FIRST_RELEASES = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0"}
 """Format -> the first release that has it. Map and disk store it, so an older release can say what to install."""
 
 
