@@ -284,7 +284,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         aside = set_aside(options.data)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
     can_replay = partial(_can_replay, node_log)
-    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, lambda: node_log.format)
+    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay)
 
 
 def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:

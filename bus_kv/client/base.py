@@ -22,7 +22,6 @@ from bus_kv.errors import BusKVError, ClientClosed, Forbidden, MalformedRequest,
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.format import require_format
 from bus_kv.protocol.shard_map import ShardMap, from_public
 from bus_kv.routing.router import shard_of
 from bus_kv.runtime.clock import Clock
@@ -190,15 +189,6 @@ class ClientBase(Administration):
             self._session.on_map(map, self._clock.now_ns())
             self._driver.wake()
         return map
-
-    def _require_kind(self, kind: int) -> None:
-        """Refuse an operation that the cluster's format lacks. The primary would refuse its whole batch."""
-        if self._session.map is not None:
-            b.require_kinds(self._session.map.format, bytes([kind]))
-
-    async def _require_format(self, needed: int, what: str) -> None:
-        if (await self._known_map()).format < needed:  # the known map may be older than an upgrade
-            require_format(from_public(await self.map()).format, needed, what)
 
     async def _call_live_node(self, verb: str, fields: dict[str, object]) -> object:
         """Like `call`, but read the map first, so that the session can avoid the nodes that are down."""

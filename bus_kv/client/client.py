@@ -255,7 +255,6 @@ class Client(ClientBase):
         ONE. Watchers get a delete, and the history keeps the key and the purge. The receipt always has a version, and
         `found` says whether the key existed. Files and older backups keep the bytes: see docs/how-to/purge.md.
         """
-        self._require_kind(b.PURGE)
         return await self._write(
             b.PURGE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id
         )
@@ -298,7 +297,6 @@ class Client(ClientBase):
         """
         check_kind("ttl_ms", ttl_ms, int)
         condition = b.as_version(version)
-        self._require_kind(b.REFRESH)
         return await self._write(b.REFRESH, as_key(key), None, keyspace, consistency, condition, ttl_ms, request_id)
 
     async def incr(
@@ -398,7 +396,6 @@ class Client(ClientBase):
         """
         check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
         wanted = {as_bytes(key): b.as_version(version) for key, version in versions.items()}
-        self._require_kind(b.REFRESH)
         keys, ttls_ms = [*wanted], dict.fromkeys(wanted, ttl_ms)
         outcomes = await self._submit_many(b.REFRESH, keys, [None] * len(keys), keyspace, consistency, ttls_ms, wanted)
         return [key for key, outcome in zip(keys, outcomes, strict=True) if isinstance(outcome, BusKVError)]

@@ -39,8 +39,6 @@ from bus_kv.protocol.batch import Batch, Condition, Sizes
 from bus_kv.protocol.requests import Body, given
 from bus_kv.runtime.clock import uptime_ns
 
-FORMAT_NEEDED = 2
-"""The first format with refreshes."""
 NAME_BYTES_MAX = 1000
 SESSION_KEYS_MAX = 1000
 """A beat is one batch per group, and each put sends one."""
@@ -69,7 +67,7 @@ class KeyClient(Protocol):
 
     async def call(self, verb: str, fields: dict[str, object]) -> object: ...
 
-    async def _require_format(self, needed: int, what: str) -> None: ...
+    async def _known_map(self) -> object: ...
 
     def watch(self, *, key: Text | None, values: bool, keyspace: str, timeout_s: float | None) -> Watch: ...
 
@@ -171,7 +169,7 @@ class Tenure:
 
     async def _own(self) -> None:
         try:
-            await self._db._require_format(FORMAT_NEEDED, self._what)
+            await self._db._known_map()  # raises if no cluster answers
             await self._take()
             if not self._begun.done():
                 self._begun.set_result(None)

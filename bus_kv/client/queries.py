@@ -95,7 +95,6 @@ async def sql_pages(
         raise MalformedRequest("the query is empty")
     if keyspace is not None:
         check_scope(keyspace, None)
-    # Release 0.2.0 does not know the field, so it is sent only if needed.
     fields = given(query=query, parameters=_as_parameters(parameters) or None, keyspace=keyspace, format=format)
     runs = 0
     while True:

@@ -57,7 +57,7 @@ class StoreCheck(Struct):
     """Group -> the epoch of its last forced recovery."""
     store_failure: str | None = None
     servers: StoreServers | None = None
-    """As of the last renewal of the lease. Release 0.2.0 does not send it."""
+    """As of the last renewal of the lease."""
 
 
 class ProcessRelease(Struct):

@@ -5,8 +5,6 @@ from dataclasses import dataclass
 
 from bus_kv.protocol.codec import Count
 
-AUTOSCALE_FORMAT = 2
-"""A coordinator of format 1 would drop the state from the map, and give replicas to a node that is about to stop."""
 NODES_MAX = 99
 """The greatest number that the setting allows. The Helm chart has the same limit."""
 RANGE_PATTERN = r"^([1-9][0-9]?:[1-9][0-9]?)?\Z"

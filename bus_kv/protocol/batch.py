@@ -30,7 +30,6 @@ from bus_kv import knobs
 from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.commands import COMMANDS
-from bus_kv.protocol.format import require_format
 
 GET, PUT, DELETE, EXPIRE, DELETE_PREFIX = 0, 1, 2, 3, 4
 """Kinds of operation; commands.py adds more. Only primaries write EXPIRE and DELETE_PREFIX. A pair of DELETE_PREFIX
@@ -113,8 +112,6 @@ Traces: TypeAlias = list[tuple[Count, Count, TraceContext]]
 """(first, end, context): the operations [first, end) of a batch belong to this trace. Ascending."""
 
 CONSISTENCIES = ("one", "quorum", "all")
-CLIENTS_FORMAT = 2
-"""The first format whose log may have a batch with a column of clients."""
 
 
 @dataclass(slots=True)
@@ -433,17 +430,6 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
     _check_identity(batch, count)
     if batch.conditions or batch.ttls_ms or batch.traces or CHECK in kinds or REFRESH in kinds:
         _check_sparse(batch, count)
-
-
-_FIRST_FORMATS = {REFRESH: 2, PURGE: 2}
-"""The kinds of operation that a log of format 1 must not have."""
-
-
-def require_kinds(format: int, kinds: bytes) -> None:
-    """Raise PreconditionFailed if a cluster of this format lacks one of these kinds of operation."""
-    for kind, needed in _FIRST_FORMATS.items():
-        if kind in kinds:
-            require_format(format, needed, KIND_NAMES[kind])
 
 
 def check_outside_transactions(batch: Batch) -> None:

@@ -23,7 +23,7 @@ OPENING, DISCARDED, WRITE, RANGES, IMPORT = 1, 2, 3, 4, 5
   log time.
 - WRITE is a batch (logged.py).
 - RANGES changes the tokens that the group owns. Its header is a RangesChange.
-- IMPORT is a chunk of a restore (imports.py), from format 2 on. Its header is the prefix of the keyspace.
+- IMPORT is a chunk of a restore (imports.py). Its header is the prefix of the keyspace.
 """
 ALONE = (OPENING, DISCARDED, RANGES, IMPORT)
 """Kinds that never share an entry. None of them is reported when it is rolled back."""

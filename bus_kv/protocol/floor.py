@@ -14,22 +14,15 @@ from collections.abc import Iterable
 
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, majority
 
-WRITE_QUORUM_FORMAT = 2
-"""The first format in which W can exceed a majority of the members."""
 
-
-def highest_floor(group: Group, map: ShardMap) -> int:
+def highest_floor(group: Group) -> int:
     """Return the floor that applies unless `min_copies` lowers it: a majority of the replication factor."""
-    floor = majority(group.factor)
-    if map.format >= WRITE_QUORUM_FORMAT:
-        return floor
-    # Any two members have a W of two. A single node of the older release must keep serving during its upgrade.
-    return min(floor, 2, max(len(map.nodes), 1))
+    return majority(group.factor)
 
 
 def floor_of(keyspace: str, group: Group, map: ShardMap) -> int:
     """Return a keyspace's floor in a group. A raised replication factor counts once the group has it."""
-    known, floor = map.keyspaces.get(keyspace), highest_floor(group, map)
+    known, floor = map.keyspaces.get(keyspace), highest_floor(group)
     return min(known.floor, floor) if known else floor
 
 
@@ -40,9 +33,9 @@ def floors_in(group: Group, map: ShardMap) -> list[int]:
     return sorted([floor_of(name, group, map) for name in {s.keyspace for s in shards} or {""}])
 
 
-def write_quorum(members: int, group: Group, map: ShardMap) -> int:
+def write_quorum(members: int, group: Group) -> int:
     """Return the write quorum W for this many members: a majority of them, and of the factor if they are enough."""
-    return max(majority(members), min(members, highest_floor(group, map)))
+    return max(majority(members), min(members, highest_floor(group)))
 
 
 def members_up(group: Group, map: ShardMap) -> int:

@@ -20,7 +20,7 @@ Formats: TypeAlias = tuple[Count, Count]
 """The oldest and the newest format that a process can use."""
 FORMATS: Formats = (FORMAT_OLDEST, FORMAT)
 
-FIRST_RELEASES = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0"}
+FIRST_RELEASES = {2: "0.3.0", 3: "0.4.0"}
 """Format -> the first release that has it. Map and disk store it, so an older release can say what to install."""
 
 
@@ -29,7 +29,7 @@ class UnusableFormat(Exception):
 
 
 def require_format(current: int, needed: int, what: str) -> None:
-    """Refuse a feature while the cluster writes an older format: `require_format(map.format, 2, "restore")`.
+    """Refuse a feature while the cluster writes an older format: `require_format(map.format, 3, "the feature")`.
 
     Raises PreconditionFailed, whose detail `format` is the needed one.
     """

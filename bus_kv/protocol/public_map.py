@@ -37,8 +37,6 @@ class KeyspaceLimits(TypedDict):
 
 
 LIMITS = tuple(KeyspaceLimits.__annotations__)
-LIMITS_FORMAT = 2
-"""The first format with limits. An older release would drop them from the map."""
 
 
 def limits_of(settings: object) -> KeyspaceLimits:

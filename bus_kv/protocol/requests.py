@@ -157,7 +157,7 @@ class InfoRequest:
 
 
 SLICE_NUMBERS = range(10**18, 4 * 10**18)
-"""The numbers of replies that are larger than a message. Release 0.2.0 has small ones, which a client could guess."""
+"""The numbers of replies that are larger than a message. They are large, so that a client cannot guess one."""
 
 
 @dataclass(slots=True)

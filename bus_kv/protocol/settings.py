@@ -10,8 +10,6 @@ from bus_kv.protocol.autoscaling import NODES_MAX, RANGE_PATTERN
 GROUPS_MAX = 64
 ROUND_TRIP_MS_MAX = 250
 PRIMARY_ZONES_MAX = 16
-PRIMARY_ZONES_FORMAT = 2
-"""A coordinator of format 1 would drop the setting from the map."""
 FLAG = Meta(description="true or false")
 
 

@@ -36,8 +36,6 @@ Policy = Annotated[str, Meta(pattern=r"^(range|hash)\Z")]
 KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
 Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
 
-STAGING_FORMAT = 2
-"""The first format with staged keyspaces."""
 STAGED_PREFIX = "_staged-"
 """Reserved for the temporary names of staged keyspaces."""
 
@@ -131,7 +129,7 @@ class Group:
     carries: tuple[Id, Id] | None = None
     """(from group, to group) if this group exists only to carry shards between groups with different members."""
     copies: Count | UnsetType = UNSET
-    """W of this epoch, if it exceeds a majority of the members (floor.py). Format 1 does not have it."""
+    """W of this epoch, if it exceeds a majority of the members (floor.py)."""
 
     def member(self, node: str) -> Member | None:
         return next((m for m in self.members if m.node == node), None)
@@ -253,11 +251,11 @@ class Keyspace:
     is_restored: bool | None = None
     """True if a restore has revealed it."""
     min_copies: Factor | None = None
-    """An operator's lower floor. An older release drops it, which restores the majority."""
+    """An operator's lower floor."""
     history_s: Count | None = None
     default_ttl_ms: Annotated[int, Meta(gt=0, le=TTL_MS_MAX)] | None = None
     quota_bytes: Annotated[int, Meta(gt=0)] | None = None
-    """The limits (nodes/kv/DESIGN.md). Format 1 does not have them."""
+    """The limits (nodes/kv/DESIGN.md)."""
 
     @property
     def floor(self) -> int:
@@ -712,7 +710,7 @@ def group_from_document(document: dict[str, Any]) -> Group:
 
 
 def _keyspaces_to_document(keyspaces: dict[str, Keyspace]) -> dict[str, Any]:
-    """Omit the optional fields unless they are set: format 1 does not have them."""
+    """Omit the optional fields unless they are set."""
     return {
         name: {key: value for key, value in record.items() if value is not None}
         for name, record in to_builtins(keyspaces).items()

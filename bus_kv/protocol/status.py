@@ -1,6 +1,7 @@
 """The replies to `health` and `stats`. Each is the view of one node, built by nodes/status/reports.py.
 
-Fields are in wire order. Release 0.2.0 does not send those with a default. Readers ignore unknown fields.
+Fields are in wire order. A new field needs a default, because the previous release does not send it.
+Readers ignore unknown fields.
 """
 
 from typing import Literal
@@ -19,11 +20,11 @@ class Health(Struct, kw_only=True):
 
     status: Literal["ok", "degraded"]
     reasons: list[str]
-    warnings: list[str] = []
+    warnings: list[str]
     """An operator's choices that weaken a guarantee or cost speed. They do not change the status."""
     serving: bool
     """Whether every shard accepts reads and writes at QUORUM."""
-    below_floor: list[str] = []
+    below_floor: list[str]
     """The groups that have too few members for QUORUM."""
     node: str
     not_ready: list[str]
@@ -57,7 +58,7 @@ class GroupStats(Struct, kw_only=True):
     epoch: int
     state: GroupStatus
     members_wanted: int
-    missing: int | None = None
+    missing: int
     """The members that it lacks, or that are down or have another disk."""
     under_replicated: bool
     keys: int | None
@@ -96,9 +97,9 @@ class NodeStats(Struct):
     version: str | None
     replicas: int
     operations: int | None
-    cpu: float | None = None
+    cpu: float | None
     """Fraction of a core that its serving thread uses."""
-    disk: float | None = None
+    disk: float | None
     """Fraction that its data fills of the space that it could use."""
 
 

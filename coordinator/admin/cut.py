@@ -24,8 +24,6 @@ from coordinator.view import ClusterView
 
 Result: TypeAlias = TakenCut | BusKVError
 
-FIRST_FORMAT = 2
-"""Nodes that know this format can pause, whichever format the cluster writes."""
 REST_FACTOR, REST_NS_MIN, REST_NS_MAX = 4, 20 * MILLISECOND_NS, 4 * SECOND_NS
 """The next cut waits for this multiple of the last one's duration, so cuts cannot starve writers."""
 
@@ -138,9 +136,6 @@ def _obstacle(map: ShardMap, view: ClusterView) -> str:
     for group in map.groups.values():
         if group.state is not GroupState.ACTIVE or group.primary in view.down:
             return f"group {group.id} has no primary"
-        node = map.nodes.get(group.primary)
-        if node is not None and node.formats[1] < FIRST_FORMAT:
-            return f"node {node.id} runs release {node.release}, which has to be upgraded first"
     if map.changing:
         return f"shard {map.changing[0].id} is {map.changing[0].state}"
     return "a restore is replacing keyspaces" if map.reveal_targets else ""

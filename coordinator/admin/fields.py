@@ -8,12 +8,10 @@ from msgspec import UNSET
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
 from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, KeyspaceSettings
-from bus_kv.protocol.autoscaling import AUTOSCALE_FORMAT, node_range, place_of
+from bus_kv.protocol.autoscaling import node_range, place_of
 from bus_kv.protocol.batch import check_keys
-from bus_kv.protocol.format import require_format
-from bus_kv.protocol.public_map import LIMITS, LIMITS_FORMAT
+from bus_kv.protocol.public_map import LIMITS
 from bus_kv.protocol.ranges import HASH_BYTES
-from bus_kv.protocol.settings import PRIMARY_ZONES_FORMAT
 from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap, majority
 
 
@@ -61,8 +59,6 @@ def keyspace_settings(request: KeyspaceSettings, now: Keyspace, map: ShardMap) -
         wanted = replace(wanted, min_copies=request.min_copies or None)
     for name in LIMITS:
         if (limit := getattr(request, name)) is not UNSET:
-            if limit is not None:
-                require_format(map.format, LIMITS_FORMAT, name)
             wanted = replace(wanted, **{name: limit})
     if factor > now.replication_factor and wanted.floor > max(now.floor, nodes):
         raise PreconditionFailed(
@@ -72,12 +68,10 @@ def keyspace_settings(request: KeyspaceSettings, now: Keyspace, map: ShardMap) -
     return wanted
 
 
-def check_primary_zones(zones: tuple[str, ...], map: ShardMap) -> None:
+def check_primary_zones(zones: tuple[str, ...]) -> None:
     """A zone without nodes is allowed, because they may come later."""
     if repeated := [zone for zone in zones if zones.count(zone) > 1]:
         raise MalformedRequest(f"primary_zones has {repeated[0]!r} more than once: name each zone once, best first")
-    if zones:
-        require_format(map.format, PRIMARY_ZONES_FORMAT, "primary_zones")
 
 
 def check_autoscale(text: str, map: ShardMap) -> None:
@@ -86,7 +80,6 @@ def check_autoscale(text: str, map: ShardMap) -> None:
         return
     if node_range(text) is None:
         raise MalformedRequest(f"autoscale is {text}: name the least nodes first, and then the most")
-    require_format(map.format, AUTOSCALE_FORMAT, "autoscale")
     if map.autoscaling is None and sorted([place_of(id) for id in map.nodes]) != [*range(1, len(map.nodes) + 1)]:
         raise PreconditionFailed(
             "autoscale needs the nodes n1, n2, … or NAME-0, NAME-1, … without a gap, but they are "

@@ -92,7 +92,4 @@ def with_newest_format(view: ClusterView, map: ShardMap) -> ShardMap:
             "remove a node that is gone; see `bus-kv upgrade status`"
         )
     assert newest == FORMAT, "this coordinator is one of the processes"
-    # Format 1 serves with fewer nodes than the floor. Such a cluster goes on doing so, and `health` warns of it.
-    nodes = max(len(map.nodes), 1)
-    lowered = {name: replace(k, min_copies=nodes) for name, k in map.keyspaces.items() if k.floor > nodes}
-    return replace(map, format=newest, keyspaces=map.keyspaces | lowered)
+    return replace(map, format=newest)

@@ -382,7 +382,7 @@ class Admin:
     def _config(self, request: admin.ConfigRequest, map: ShardMap) -> Check:
         name = request.keyspace
         given = {setting: value for setting in CLUSTER_SETTINGS if (value := getattr(request, setting)) is not UNSET}
-        fields.check_primary_zones(given.get("primary_zones", ()), map)
+        fields.check_primary_zones(given.get("primary_zones", ()))
         fields.check_autoscale(given.get("autoscale", ""), map)
 
         def change(old: ShardMap) -> ShardMap:

@@ -97,7 +97,7 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return Roles(group.members, group.primary, group.learners)
     if group.epoch <= map.epoch_floors.get(group.id, 0):  # same roles, higher versions (S2, S5)
         return Roles(group.members, group.primary, group.learners)
-    if group.quorum != write_quorum(len(group.members), group, map):  # same roles, another factor
+    if group.quorum != write_quorum(len(group.members), group):  # same roles, another factor
         return Roles(group.members, group.primary, group.learners)
     if group.id in map.moving:
         return during_hand_over(group, map, view)
@@ -184,7 +184,7 @@ def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
                 for m in (group.served or group).members
             ]
         )
-        if able < highest_floor(group, map) and able < _members_to_keep(group, map):
+        if able < highest_floor(group) and able < _members_to_keep(group, map):
             below.append(id)
     return below
 
@@ -500,7 +500,7 @@ def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
 def _able_to_commit(members: Members, group: Group, map: ShardMap, view: ClusterView) -> Members:
     """Drop the members with full disks if the others would be fewer than W."""
     writing = tuple(m for m in members if m.node not in view.full)
-    return members if len(writing) >= write_quorum(len(members), group, map) else writing or members
+    return members if len(writing) >= write_quorum(len(members), group) else writing or members
 
 
 def needs_snapshot(group: Group, member: Member, view: ClusterView) -> bool:

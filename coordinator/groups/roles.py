@@ -66,7 +66,7 @@ def new_epochs(old: ShardMap, new: ShardMap) -> list[Group]:
 def with_write_quorums(old: ShardMap, new: ShardMap) -> ShardMap:
     """Record W in the groups whose epoch begins with `new`. It stays for the epoch, because its seal relies on it."""
     for group in new_epochs(old, new):
-        copies = write_quorum(len(group.members), group, new)
+        copies = write_quorum(len(group.members), group)
         is_implied = copies == majority(len(group.members))
         new = with_record(replace(group, copies=UNSET if is_implied else copies), new)
     return new
@@ -129,7 +129,7 @@ def _refill(taker: Group, map: ShardMap, view: ClusterView) -> Roles | None:
 def copies_to_keep(shards: list[Shard], taker: Group, map: ShardMap) -> int:
     """Return the number of the taker's disks that must have these shards before the giver's rows are dropped (R13)."""
     floor = max([floor_of(name, taker, map) for name in {shard.keyspace for shard in shards}])
-    return min(floor, highest_floor(map.groups[shards[0].group], map))
+    return min(floor, highest_floor(map.groups[shards[0].group]))
 
 
 def has_kept_copies(taker: Group, map: ShardMap) -> bool:
@@ -143,7 +143,7 @@ def _around_part_holders(taker: Group, progress: HandOverProgress, map: ShardMap
     if holders := progress.holders(taker):
         primary = taker.primary if progress.part_for(taker) else fittest(holders, map, view)[0].node
         others = [member for member in taker.members if member not in holders]
-        while write_quorum(len(holders) + len(others), taker, map) > len(holders):
+        while write_quorum(len(holders) + len(others), taker) > len(holders):
             others.pop()
         # Below the floor, the group would refuse QUORUM until the others have returned as learners.
         if len(holders) + len(others) < floors_in(taker, map)[0] and not progress.is_long_overdue:

@@ -14,9 +14,8 @@ from zlib import crc32
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, PreconditionFailed
 from bus_kv.protocol.admin import ABOVE_EPOCH_MAX, StageKeyspaceRequest
-from bus_kv.protocol.format import require_format
 from bus_kv.protocol.ranges import Ranges, token_range
-from bus_kv.protocol.shard_map import STAGED_PREFIX, STAGING_FORMAT, Shard, ShardMap, ShardState, Staging
+from bus_kv.protocol.shard_map import STAGED_PREFIX, Shard, ShardMap, ShardState, Staging
 from coordinator.shards.layout import NewKeyspace, check_running, with_keyspace
 from coordinator.shards.ranges import AT_REST, awaits_logs, confirmation_of, with_shards
 from coordinator.view import ClusterView
@@ -25,12 +24,11 @@ from coordinator.view import ClusterView
 
 
 def staging_of(request: StageKeyspaceRequest, map: ShardMap, now_ms: int) -> Staging:
-    """Return the record for `stage_keyspace`. Raises MalformedRequest, PreconditionFailed."""
+    """Return the record for `stage_keyspace`. Raises MalformedRequest."""
     if not request.name.startswith(STAGED_PREFIX):
         raise MalformedRequest(f"name must be {STAGED_PREFIX} followed by random letters or digits")
     if request.above_epoch > max(ABOVE_EPOCH_MAX, map.last_epoch):
         raise MalformedRequest(f"above_epoch must be a whole number from 0 to {ABOVE_EPOCH_MAX}")
-    require_format(map.format, STAGING_FORMAT, "a restore")
     return Staging(request.keyspace, now_ms, request.above_epoch)
 
 

@@ -19,13 +19,12 @@ from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRe
 from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, QuotaExceeded, ShardUnavailable, WrongShard
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, require_kinds, split_batch
+from bus_kv.protocol.batch import HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, context_in
-from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
 from bus_kv.protocol.requests import DataRequest, ScanRequest, ShardRequest, locate
-from bus_kv.protocol.shard_map import STAGING_FORMAT, Stretch
+from bus_kv.protocol.shard_map import Stretch
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, Columns, Lane, PendingBatch, Route
 from bus_kv.routing.router import Router, no_keyspace
@@ -102,8 +101,6 @@ class Gateway(Router):
                 scope.check({*columns.keyspaces}, has_writes=calls.verb != "get")
             if not node.map.has_shards_for(columns.keyspaces, columns.keys):
                 raise no_keyspace("")
-            if node.map.format < FORMAT:  # the primary would refuse the other writes of the batch too
-                require_kinds(node.map.format, bytes(columns.kinds))
         except BusKVError:
             self._divide(calls, now_ns)
             return
@@ -118,10 +115,6 @@ class Gateway(Router):
             lane = self._open_lane(route)
             lane.waiting.add(part)
             self.dirty[lane] = None
-            if route.kind == NAMED_WRITES and node.map.format < CLIENTS_FORMAT:  # a record has one client
-                pending = lane.take(len(part))
-                for i in range(len(part)):
-                    self._dispatch(pending.select([i]), now_ns)
 
     def _divide(self, calls: Calls, now_ns: int) -> None:
         """Halve a column until the invalid requests are alone, so that they fail no other."""
@@ -201,7 +194,7 @@ class Gateway(Router):
             identity = None
             if isinstance(request, ScanRequest):
                 locate(request, keyspace.policy)
-                identity = keyspace.identity if self._node.map.format >= STAGING_FORMAT else None
+                identity = keyspace.identity
                 if request.erase == ("", 0):  # a delete_prefix without a request_id
                     request.erase = self._node.request_ids.next()
             self._start_page(Page(request, trace, identity), respond, now_ns)
@@ -329,7 +322,7 @@ class Gateway(Router):
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         pending = super()._take_batch(lane, count)
-        pending.is_impatient = lane.route.kind != TRANSACTIONS and self._node.map.format >= CLIENTS_FORMAT
+        pending.is_impatient = lane.route.kind != TRANSACTIONS
         return pending
 
     def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:

@@ -62,7 +62,6 @@ from bus_kv.protocol.codec import (
     shaped,
 )
 from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
-from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
 from bus_kv.protocol.replies import (
     BatchResults,
@@ -227,9 +226,6 @@ class Requests:
         try:
             if request.query is None and not request.is_checked:
                 _check_batch(request, node.sizes)
-                if request.batch.clients and node.map.format < b.CLIENTS_FORMAT:
-                    # Older backups could not read the record. The sender may have a newer map than this node.
-                    raise WrongShard(f"a batch with clients needs format {b.CLIENTS_FORMAT}; read the map")
                 if request.batch.atomic and not request.batch.is_bundle and request.raw:
                     request.deadline_ns += request.batch.extra_time_ns  # as its sender does
             if scope is not None:
@@ -239,9 +235,6 @@ class Requests:
             replica = node.replicas.try_use(group) if request.epoch is None else node.replicas.get(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
-            # A node that has just started may have no map yet. `Replica.submit` sends the caller elsewhere.
-            if node.map.format < FORMAT and not replica.not_serving(request.epoch):
-                b.require_kinds(node.map.format, request.batch.kinds)
             if keyspace in node.map.reveal_targets and _deletes(request):
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
@@ -282,7 +275,7 @@ class Requests:
         group, copies = map.groups.get(log.group.id, log.group), log.progress.write_quorum
         if silent := log.progress.silent_members(self._node.now_ns):
             raise ShardUnavailable(below_floor(group, map, copies, silent))
-        if copies >= highest_floor(group, map):
+        if copies >= highest_floor(group):
             return
         # A step of two-phase commit may have no key. It then stands for the keyspace that decides.
         names = {*batch.keyspaces, keyspace}

@@ -20,8 +20,6 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS, READ_LEASE_MS_MAX, SECOND_NS, Knobs
 from bus_kv.protocol.shard_map import Group, ShardMap, settings_of
 
-LEASE_FORMAT = 2
-"""The first format in which every coordinator waits for the rest of a grant (RL5)."""
 TRUSTED_NS_PER_MS = MILLISECOND_NS * 9 // 10
 """The primary trusts 90 % of a grant. The other 10 % allow for clocks that run at different rates (RL1)."""
 READING_NS = SECOND_NS
@@ -52,7 +50,7 @@ class ReadLease:
 
     def on_map(self, map: ShardMap, knobs: Knobs) -> None:
         """Adopt the length of grants, which is 0 without a lease. Earlier grants stay in force (RL3)."""
-        is_on = map.format >= LEASE_FORMAT and settings_of(map, knobs).read_lease
+        is_on = settings_of(map, knobs).read_lease
         length_ms = min(knobs.read_lease_ms + ROUND_TRIPS * map.round_trip_ms, READ_LEASE_MS_MAX)
         self._length_ms, self._is_kept = length_ms if is_on else 0, map.round_trip_ms > 0
         if not is_on:

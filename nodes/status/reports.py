@@ -147,7 +147,7 @@ def _lack_of_copies(node: Context, group: Group, beats: Beats | None) -> str:
     """Return why a group has too few members for QUORUM in some keyspace (R13), or "" if it has enough."""
     absent = [m.node for m in group.members if _absence(node, m, beats)]
     present = len(group.members) - len(absent)
-    if present >= max(group.quorum, highest_floor(group, node.map)):
+    if present >= max(group.quorum, highest_floor(group)):
         return ""
     needed = max(group.quorum, floors_in(group, node.map)[-1])
     return below_floor(group, node.map, needed, absent) if present < needed else ""

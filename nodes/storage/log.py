@@ -92,8 +92,6 @@ class NodeLog:
 
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
-        self.format = FORMAT_OLDEST
-        """The format of the data directory. It rises once it is durable that the previous release must stay out."""
         self._lock = _lock(directory)
         try:
             with _disk_errors(self.path):
@@ -199,7 +197,6 @@ class NodeLog:
             if append.map:
                 self._put_map(append.map)
         self._db.execute("COMMIT")
-        self.format = max([self.format, *[append.map["format"] for append in appends if append.map]])
         for (group,) in (*deleted, *aside):
             self._trims.pop(group, None)
 
@@ -360,12 +357,15 @@ class NodeLog:
         found = "0" if "format_version" in meta else meta.get("format", "")  # release 0.1.0
         if not found.isdecimal():
             raise _damaged(self.path, "it has no format")
+        if 0 < int(found) < FORMAT_OLDEST and "map" not in meta and not self.replicas():
+            # The previous release has created the directory with its own oldest format, and has stored nothing.
+            self._db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", stamp(FORMAT_OLDEST).items())
+            return
         try:
             what = f"the data directory {self.path.parent}"
             check_format(what, int(found), meta.get("format_release"))
         except UnusableFormat as error:
             raise DiskError(str(error)) from None
-        self.format = int(found)
 
     def next_run(self, now_ms: int) -> int:
         """Return the number of this run of the process: the current time, but greater than any earlier number."""

@@ -19,27 +19,26 @@ from bus_kv.protocol.transactions import read_held
 ROLLED_BACK = 255
 """Outcome of an operation that a failover has undone. It never appears in a log entry."""
 
-_OPLOG_COLUMNS = """
+SCHEMA = """
+CREATE TABLE state.meta (name VARCHAR, value VARCHAR);
+CREATE TABLE state.marks (name VARCHAR, mark BLOB);
+CREATE TABLE state.layout (layout BLOB);
+CREATE TABLE state.oplog (
     space INTEGER USING COMPRESSION RLE,
     lot BIGINT USING COMPRESSION RLE,
     epoch BIGINT USING COMPRESSION RLE,
     seq BIGINT USING COMPRESSION BITPACKING,
     time_ms BIGINT USING COMPRESSION RLE,
     op UTINYINT USING COMPRESSION BITPACKING,
-    key BLOB USING COMPRESSION {0},
+    key BLOB USING COMPRESSION ZSTD,
     key_hash UINTEGER USING COMPRESSION UNCOMPRESSED,
-    value BLOB USING COMPRESSION {0},
+    value BLOB USING COMPRESSION ZSTD,
     client VARCHAR USING COMPRESSION DICT_FSST,
     number UBIGINT USING COMPRESSION BITPACKING,
     is_txn BOOLEAN USING COMPRESSION RLE,
     expires_at BIGINT USING COMPRESSION BITPACKING,
     outcome UTINYINT USING COMPRESSION BITPACKING
-"""
-SCHEMA = f"""
-CREATE TABLE state.meta (name VARCHAR, value VARCHAR);
-CREATE TABLE state.marks (name VARCHAR, mark BLOB);
-CREATE TABLE state.layout (layout BLOB);
-CREATE TABLE state.oplog ({_OPLOG_COLUMNS.format("UNCOMPRESSED")});
+);
 CREATE TABLE state.lots (
     space INTEGER, lot BIGINT, owner BIGINT, is_loaded BOOLEAN, epoch BIGINT, seq BIGINT,
     time_ms BIGINT, written BIGINT, bytes BIGINT, share DOUBLE
@@ -70,17 +69,6 @@ CREATE TABLE state.clients (
     owner BIGINT, client VARCHAR, floor UBIGINT, time_ms BIGINT,
     PRIMARY KEY (owner, client)
 );
-"""
-"""The tables of format 1. Those that are appended in bulk and scanned have no index. Every `key` column holds tokens.
-For spaces and owners see state/layout.py, and for `txns` see `_decisions` in state/flush.py.
-
-A *lot* is the history that one flush or chunk added to a space. `lots` stores its highest version and time, the rows
-`written` and their bytes, and the `share` of them that has not been deleted as dead.
-"""
-
-OPLOG_COPY = "oplog_2"
-FORMAT_2 = f"""
-CREATE TABLE state.{OPLOG_COPY} ({_OPLOG_COLUMNS.format("ZSTD")});
 CREATE TABLE state.large (name VARCHAR PRIMARY KEY, epoch BIGINT, seq BIGINT, number BIGINT, bytes INTEGER);
 CREATE TABLE state.pieces (
     number BIGINT USING COMPRESSION RLE, place INTEGER USING COMPRESSION BITPACKING,
@@ -90,8 +78,13 @@ CREATE TABLE state.key_lots (key_hash UINTEGER USING COMPRESSION BITPACKING, lot
 CREATE TABLE state.purges (space INTEGER, key BLOB, epoch BIGINT, seq BIGINT, is_in_pass BOOLEAN);
 INSERT INTO state.meta VALUES ('listed_lot', '0');
 """
-"""What format 2 adds: see conversion.py, values.py, history.py and purges.py in state/. Records are not compressed,
-because a lookup would cost nine times as much."""
+"""Tables that are appended in bulk and scanned have no index. Every `key` column holds tokens.
+For spaces and owners see state/layout.py, and for `txns` see `_decisions` in state/flush.py. For the last four tables
+see values.py, history.py and purges.py in state/.
+
+A *lot* is the history that one flush or chunk added to a space. `lots` stores its highest version and time, the rows
+`written` and their bytes, and the `share` of them that has not been deleted as dead.
+"""
 
 REQUEST_KEY = ("epoch", "first_seq", "client", "first")
 """Identifies a row of `requests`. Operations in a column of clients share a seq if they changed nothing."""
@@ -109,7 +102,8 @@ KV_COLUMNS = """
     value BLOB USING COMPRESSION UNCOMPRESSED,
     value_bytes INTEGER NOT NULL, epoch BIGINT, seq BIGINT, expires_at BIGINT
 """
-"""`value_bytes` exists because computing the length would read the value."""
+"""`value_bytes` exists because computing the length would read the value. Records are not compressed, because a
+lookup would cost nine times as much."""
 
 
 def _named(column: str, names: Mapping[int, str]) -> str:

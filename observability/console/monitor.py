@@ -17,7 +17,7 @@ from bus_kv.client.client import Client
 from bus_kv.core.counters import SAMPLE_S, SAMPLES_KEPT
 from bus_kv.core.operations import aftermath, began_ms, headline, steps
 from bus_kv.core.samples import NEVER_S, SamplesReply
-from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable, UnknownVerb
+from bus_kv.errors import BusKVError, Forbidden, MalformedRequest, ShardUnavailable
 from bus_kv.protocol.admin_replies import LastBackups
 from bus_kv.protocol.codec import decode_body, shaped
 from bus_kv.protocol.messages.events import Timeline, failover_event
@@ -265,9 +265,7 @@ class ClusterMonitor:
             reply = msgspec.convert(fields, SamplesReply, builtin_types=(bytes,))
             self._on_samples(node, reply)
         except BusKVError as error:
-            is_silent, is_old = isinstance(error, ShardUnavailable), type(error) is UnknownVerb
-            node.refusal = "runs a release without samples" if is_old else error.message
-            node.reply = None
+            is_silent, node.refusal, node.reply = isinstance(error, ShardUnavailable), error.message, None
             node.cpu.clear()
         except Exception as error:
             is_silent, node.refusal, node.reply = False, _unreadable(error), None

@@ -8,7 +8,7 @@ import pytest
 
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import Received
-from bus_kv.errors import ShardUnavailable, WrongShard
+from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import PUT, Batch
 from nodes.gateway.gateway import LINGER_FROM, LINGER_NS_MAX
@@ -25,13 +25,6 @@ def submit(move: Move, numbers: list[int], is_impatient: bool = False) -> tuple[
     node.requests.admit("g1", "default", request)
     move.until(lambda: bool(replies), "the reply")
     return node, replies[0]
-
-
-def test_a_primary_refuses_a_column_that_older_backups_could_not_read() -> None:
-    move = Move(starts_in_oldest_format=True)
-    move.connect()
-    assert isinstance(submit(move, [1, 1])[1], WrongShard)
-    assert move.value("a") is None
 
 
 def test_the_refusal_of_an_impatient_batch_counts_as_no_failure() -> None:

@@ -13,21 +13,15 @@ from bus_kv.errors import (
     BusKVError,
     KeyspaceUnknown,
     NoShard,
-    NotPrimary,
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
     ShardUnavailable,
     ShardUnknown,
 )
-from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.format import require_format
-from bus_kv.protocol.requests import DataRequest
-from bus_kv.protocol.verbs import parse_request
 from bus_kv.routing.pending import PendingBatch
-from bus_kv.subjects import Subjects
-from nodes.context import NodeConfig
-from nodes.kv.request import Request
 from nodes.node import NodeMachine
 from tests.simulation.stage import Move
 
@@ -144,19 +138,9 @@ def test_a_flood_for_a_wrong_keyspace_costs_few_reads_and_bounded_memory() -> No
     assert isinstance(stage.ask_n4("put", wrong)[0], KeyspaceUnknown)
 
 
-def test_a_node_without_a_map_does_not_judge_the_format() -> None:
-    """The format of an empty map is 1. PRECONDITION_FAILED in reply to a refresh would end a lock."""
-    empty, replies = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects(), 1 << 20, b"secret"), Knobs()), list[Any]()
-    request = parse_request("refresh", {"key": b"a", "if_version": [1, 1], "ttl_ms": 5}, empty.sizes)
-    assert isinstance(request, DataRequest)
-    request.batch.client, request.batch.numbers, request.batch.consistency = "c", [1], "quorum"
-    empty.requests.admit("g1", "default", Request(request.batch, b"", 1, SECOND_NS, lambda _, r: replies.append(r)))
-    assert [type(reply) for reply in replies] == [NotPrimary]
-
-
 def test_a_refusal_for_the_format_does_not_hide_an_earlier_attempt() -> None:
     """The node that refuses may have an older map than the one that has applied the write."""
     pending = PendingBatch("default", ["handle"], [0], may_be_applied=True)
     with pytest.raises(PreconditionFailed) as refusal:
-        require_format(1, 2, "purge")
+        require_format(2, 3, "a new write")
     assert isinstance(pending.final_error(refusal.value), OutcomeUnknown)

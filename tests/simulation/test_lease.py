@@ -373,11 +373,9 @@ def test_between_regions_even_a_rare_read_needs_no_round_and_the_longer_lease_is
     stage.assert_not_stale()
 
 
-@pytest.mark.parametrize("reason", ["the setting", "format 1"])
-def test_without_a_lease_every_read_needs_a_backup(reason: str) -> None:
-    stage = Leased(starts_in_oldest_format=reason == "format 1")
-    if reason == "the setting":
-        stage.cluster.order(stage.client, "config", read_lease=False)
+def test_without_a_lease_every_read_needs_a_backup() -> None:
+    stage = Leased()
+    stage.cluster.order(stage.client, "config", read_lease=False)
     stage.keep_reading(300)
     stage.cut_off()
     assert stage.answer() == {}

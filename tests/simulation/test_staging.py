@@ -50,9 +50,7 @@ class Restore:
     def __init__(self, seed: int) -> None:
         self.world = world = World(seed)
         self.random = world.random("restore")
-        shape = draw_shape(world)
-        knobs = replace(shape.knobs, starts_in_oldest_format=False)
-        shape = replace(shape, knobs=knobs, layouts=LAYOUTS, doomed="", off="")
+        shape = replace(draw_shape(world), layouts=LAYOUTS, doomed="", off="")
         self.cluster = Cluster(world, shape)
         self.cluster.start()
         self.client = self.cluster.start_client("client", self._done)

@@ -32,7 +32,7 @@ class Release:
     version: str
     format: int
     servers: Path
-    """The folder with its `nodes` and `coordinator`. Release 0.2.0 has them in site-packages instead."""
+    """The folder with its `nodes` and `coordinator`."""
 
 
 def isolated_environment() -> dict[str, str]:
@@ -95,10 +95,6 @@ def previous(request: pytest.FixtureRequest) -> Release:
     return install(ref)
 
 
-NEW_KNOBS = ("--knob=refill_wait_s=",)
-"""Settings of test clusters that release 0.2.0 does not have."""
-
-
 class MixedCluster(Cluster):
     """A cluster whose processes run the previous release if their names are in `old`."""
 
@@ -110,7 +106,7 @@ class MixedCluster(Cluster):
             return super()._start(name)
         path = self._log_path(name)
         self._logs_read[name] = path.stat().st_size if path.exists() else 0
-        arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
+        arguments = self._arguments[name]
         env = isolated_environment() | {"PYTHONPATH": str(self.previous.servers)}
         self._processes[name] = fork_module(
             arguments, env, self.folder, path, path, fresh=True, python=self.previous.python

@@ -127,7 +127,7 @@ class CoordinatorBeat:
     leaving: bool = False
     max_payload: Count = 0
     is_active: bool | None = None
-    """Release 0.2.0 does not say."""
+    """A running coordinator always sets it."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

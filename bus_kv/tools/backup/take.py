@@ -15,7 +15,7 @@ from typing import Any, Literal
 import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.client.watch import Change, Watch
-from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, PreconditionFailed, UnknownVerb
+from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.admin_replies import TakenCut
 from bus_kv.protocol.batch import as_version
@@ -165,9 +165,6 @@ class Backup:
             try:
                 self._cut = shaped(await self._db.admin("cut", {}), TakenCut)
                 break
-            except UnknownVerb:
-                advice = "upgrade all nodes and coordinators, or use `bus-kv dump`"
-                raise BackupError(f"a backup needs release 0.3.0 or later: {advice}") from None
             except BusKVError as error:
                 if not error.retriable or time.monotonic() > deadline_s:
                     raise

@@ -114,7 +114,7 @@ async def _contact(db: Client, node: str, zone: str) -> NodeContact | None:
                 fields = await db.call("samples", {"since_s": NEVER_S}, node=node)
             trips_s.append(time.monotonic() - began_s)
         reply = msgspec.convert(fields, SamplesReply, builtin_types=(bytes,))
-    except (BusKVError, TimeoutError, msgspec.ValidationError):  # release 0.2.0 lacks the verb
+    except (BusKVError, TimeoutError, msgspec.ValidationError):
         return None
     return NodeContact(zone, 1000 * min(trips_s), reply.get("nats"))
 

@@ -131,7 +131,7 @@ def map_at_risk(map: PublicMap, store: StoreServers | None, contacts: Sequence[N
         return []
     if store is None:
         found = "the coordinator does not say which NATS servers have it"
-        return [Finding("map", True, found, "upgrade the coordinators", warning=True)]
+        return [Finding("map", True, found, "run bus-kv doctor again", warning=True)]
     if store.replicas == 1:
         found = "it is on one NATS server, so the loss of that server's zone would stop failover"
         return [Finding("map", True, found, _SPREAD_MAP, warning=True)]

@@ -31,7 +31,7 @@ from bus_kv.protocol.ranges import Ranges, is_part
 from bus_kv.protocol.sql import SANDBOX
 from bus_kv.runtime.files import sync_directory
 from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.schema import HISTORY, KV_COLUMNS, OPLOG_COPY, SAMPLE_HASH, SCHEMA, quoted, scalar, within
+from nodes.storage.schema import HISTORY, KV_COLUMNS, SAMPLE_HASH, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 
 CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
@@ -58,6 +58,8 @@ UNFINISHED_SUFFIX = ".undo.new"
 _ID_BYTES = 8
 WAL_SUFFIXES = (".wal", ".wal.checkpoint", ".wal.recovery")
 SUFFIXES = ("", *WAL_SUFFIXES, UNDO_SUFFIX)
+_KEYED_TABLES = (*HISTORY, "purges")
+"""The tables whose rows die with their range. A tombstone that stayed could hide the rows of a new one."""
 
 Result = TypeVar("Result")
 
@@ -98,8 +100,6 @@ class StateFile:
         """Owners that the last transaction tried to clear or remove. A failed commit may still be durable."""
         self.marks: dict[str, Mark] = {}
         """The durable mark of each owner."""
-        self.tables: set[str] = set()
-        """The names of the tables besides those of the spaces. They depend on the file's format."""
         self._dead_from: dict[tuple[int, str], int] = {}
         """The rowid at which the search for dead rows goes on, by space and table."""
         self.reusable_bytes = 0
@@ -115,6 +115,11 @@ class StateFile:
                 if can_replay is not None and _last_checkpoint_suffices(directory, can_replay):
                     _drop_wal(directory)
             self._instance = self._open(directory, memory_mb)
+            if not _is_converted(self._instance) and not self.wal_bytes() and not read_marks(self._instance):
+                self._instance.close()
+                _drop_wal(directory)
+                _create(directory, incarnation)
+                self._instance = self._open(directory, memory_mb)
             self._undo = Undo(self.path)
         try:
             with disk_errors(self.path):
@@ -167,6 +172,11 @@ class StateFile:
         meta = dict(self._instance.execute("SELECT name, value FROM state.meta").fetchall())
         if meta.get("incarnation") != incarnation:
             raise DiskError(f"{self.path} belongs to another log; start with --rebuild")
+        if not _is_converted(self._instance):
+            raise DiskError(
+                f"the state {self.path} is intact, but its conversion from format 1 is not complete: "
+                'run this node with release 0.3.0 until it logs "the state has format 2"'
+            )
         sample = scalar(self._instance, f"SELECT {SAMPLE_HASH}")
         self.is_hashed = meta.get("key_hash") == str(sample)
         if not self.is_hashed and "key_hash" in meta:
@@ -230,7 +240,7 @@ class StateFile:
         def work(db: DuckDBPyConnection) -> LayoutChange:
             if space not in self.layout.owned:
                 db.execute(f"DROP TABLE state.kv_{space}")
-                for name in (*self._keyed_tables, "lots"):
+                for name in (*_KEYED_TABLES, "lots"):
                     db.execute(f"DELETE FROM state.{name} WHERE space = {space}")
             elif not self._delete_slice(db, space, ranges):
                 return LayoutChange(self.layout)
@@ -241,7 +251,7 @@ class StateFile:
     def _delete_slice(self, db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
         """Delete up to SLICE_ROWS records and history rows of these ranges. Return whether none are left."""
         room, here = SLICE_ROWS, f"space = {space}"
-        tables = {f"kv_{space}": "true", **dict.fromkeys(self._keyed_tables, here)}
+        tables = {f"kv_{space}": "true", **dict.fromkeys(_KEYED_TABLES, here)}
         # Rowids only save time. They may change, so the end needs a search of all rows.
         for from_start in (False, True) if any((space, name) in self._dead_from for name in tables) else (True,):
             for name, own in tables.items():
@@ -257,30 +267,6 @@ class StateFile:
         self._dead_from = {}
         recount_lots(db, f"space = {space}")
         return True
-
-    @property
-    def history_tables(self) -> list[str]:
-        """The tables from which history has to be deleted."""
-        return [*HISTORY, *self.tables & {OPLOG_COPY}]
-
-    @property
-    def _keyed_tables(self) -> list[str]:
-        """The tables whose rows die with their range. A tombstone that stayed could hide the rows of a new one."""
-        return [*self.history_tables, *self.tables & {"purges"}]
-
-    @property
-    def has_pieces(self) -> bool:
-        """Whether large values are written as in format 2."""
-        return "pieces" in self.tables
-
-    @property
-    def is_converted(self) -> bool:
-        return self.has_pieces and OPLOG_COPY not in self.tables
-
-    def alter(self, statements: str) -> None:
-        """Create or drop tables in one transaction."""
-        self.do(lambda db: db.execute(statements))
-        self.tables = _tables_in(self._instance)
 
     def fetch(self, statement: str) -> list[Any]:
         return self._instance.execute(statement).fetchall()
@@ -323,7 +309,6 @@ class StateFile:
             if group not in self._in_doubt and marks.get(group, Mark()).last < mark.last:
                 raise damaged(self.path, f"group {group} has lost flushed data")
         self._publish(read_layout(self._instance), marks)
-        self.tables = _tables_in(self._instance)
         self._count_reusable()
 
     def close(self) -> None:
@@ -356,9 +341,15 @@ def recount_lots(db: DuckDBPyConnection, here: str) -> None:
     )
 
 
-def _tables_in(db: DuckDBPyConnection) -> set[str]:
-    rows = db.execute("SELECT table_name FROM duckdb_tables() WHERE database_name = 'state'").fetchall()
-    return {name for (name,) in rows if not name.startswith("kv_")}
+def _is_converted(db: DuckDBPyConnection) -> bool:
+    """Return whether the file has the tables of format 2.
+
+    Release 0.3.0 creates each file in format 1, and converts it in the background once its directory has format 2.
+    Its first step adds `pieces` and `oplog_2`, and its last step renames `oplog_2`.
+    """
+    names = "SELECT table_name FROM duckdb_tables() WHERE database_name = 'state'"
+    tables = {name for (name,) in db.execute(names).fetchall()}
+    return "pieces" in tables and "oplog_2" not in tables
 
 
 def read_marks(db: DuckDBPyConnection) -> dict[str, Mark]:

@@ -124,9 +124,9 @@ _REQUESTS = pa.schema(
 )
 
 _SEQ = "first_seq + (place - begin)"
-_LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, {{value}}, client, number, is_txn, expires_at"
+_LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, {INLINE}, client, number, is_txn, expires_at"
 _INSERT = f"""
-INSERT INTO state.kv_{{space}} SELECT key, {{value}}, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
+INSERT INTO state.kv_{{space}} SELECT key, {INLINE}, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
 WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
 """
 _LOG = f"""
@@ -225,7 +225,7 @@ class FlushWriter:
             self._store_large(self._sources[name].rows, f"(SELECT key, epoch, {_SEQ} AS seq, value FROM {name})")
         for segment in scope.segments:
             self._delete_replaced(segment, flush.mark.keys)
-            insert = _INSERT.format(space=segment.space, is_own=_is_own(segment), value=self._stored_value)
+            insert = _INSERT.format(space=segment.space, is_own=_is_own(segment))
             written += self._execute("newest", insert)
             self._extend(segment, flush.mark.keys)
             self._write_history(flush, scope.number, segment)
@@ -247,17 +247,13 @@ class FlushWriter:
                 rows = f"(FROM {rows} ANTI JOIN {segment.table} USING (key) QUALIFY {first} ORDER BY epoch, seq)"
             created = self._counted(mark, rows, "true")
             mark = _plus(mark, created.keys, created.data_bytes)
-            stored = f"* REPLACE ({self._stored_value} AS value)"
+            stored = f"* REPLACE ({INLINE} AS value)"
             self._cursor.execute(f"INSERT INTO {segment.table} SELECT {stored} FROM {rows}")
         note_imports(self._cursor, flush)
         return mark
 
-    @property
-    def _stored_value(self) -> str:
-        return INLINE if self._file.has_pieces else "value"
-
     def _store_large(self, rows: Any, relation: str) -> None:
-        if self._file.has_pieces and (pc.max(pc.binary_length(rows["value"])).as_py() or 0) > INLINE_BYTES_MAX:
+        if (pc.max(pc.binary_length(rows["value"])).as_py() or 0) > INLINE_BYTES_MAX:
             store_large(self._cursor, relation)
 
     def _delete_replaced(self, segment: StateSegment, keys: int) -> None:
@@ -305,7 +301,7 @@ class FlushWriter:
             own = _is_own(segment) if name == "operations" else is_own
             if name == "rolled_back" and any(mark.purged):
                 own += f" AND NOT {MAY_BE_PURGED}"
-            if self._execute(name, statement.format(name=name, is_own=own, value=self._stored_value, **lot)):
+            if self._execute(name, statement.format(name=name, is_own=own, **lot)):
                 sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
         if sizes:
             head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
@@ -360,7 +356,7 @@ class FlushWriter:
         columns = "*"
         if "value" in rows.column_names:
             self._store_large(rows, "chunk")
-            columns = f"* REPLACE ({self._stored_value} AS value)"
+            columns = f"* REPLACE ({INLINE} AS value)"
         if name == "kv":
             if scalar(db, f"INSERT INTO {segment.table} SELECT {columns} {own}") < rows.num_rows:
                 raise ValueError("it has keys outside the ranges of its snapshot")

@@ -36,7 +36,7 @@ def list_keys(db: DuckDBPyConnection) -> bool:
 
 
 def _listed_lot(db: DuckDBPyConnection) -> int:
-    return int(scalar(db, "SELECT max(value) FROM state.meta WHERE name = 'listed_lot'") or 0)
+    return int(scalar(db, "SELECT value FROM state.meta WHERE name = 'listed_lot'"))
 
 
 def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: HistoryOf) -> Iterator[VersionRow]:

@@ -51,8 +51,7 @@ def add_tombstones(db: DuckDBPyConnection, segments: Sequence[StateSegment], bat
 
 def unpurged(db: DuckDBPyConnection) -> str:
     """Return the join that removes purged rows from a relation named `oplog`, or "". Call this in its transaction."""
-    has_table = scalar(db, "SELECT count(*) FROM duckdb_tables() WHERE table_name = 'purges'")
-    has_tombstones = has_table and db.execute("FROM state.purges LIMIT 1").fetchall()
+    has_tombstones = db.execute("FROM state.purges LIMIT 1").fetchall()
     return f"ANTI JOIN state.purges ON {_PURGES_ROW}" if has_tombstones else ""
 
 
@@ -73,7 +72,7 @@ class Eraser:
     def step(self) -> bool:
         """Do one transaction of a pass, and return whether more are left. Raises duckdb.Error."""
         if not self._steps:
-            self._steps = self._file.do(self._begin) if self._file.is_converted else []
+            self._steps = self._file.do(self._begin)
         else:
             self._file.do(partial(_erase, self._steps[-1], is_last=len(self._steps) == 1))
             self._steps.pop()

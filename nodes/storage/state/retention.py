@@ -16,7 +16,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
-from nodes.storage.schema import REQUEST_KEY, scalar, within
+from nodes.storage.schema import HISTORY, REQUEST_KEY, scalar, within
 from nodes.storage.state.changes import note_forgotten
 from nodes.storage.state.file import LayoutChange, StateFile, recount_lots
 from nodes.storage.state.layout import Layout
@@ -149,7 +149,7 @@ def _is_loading(file: StateFile) -> str:
 
 def _delete_history(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: dict[str, int]) -> None:
     note_forgotten(db, file, condition, parameters)
-    for table in file.history_tables:
+    for table in HISTORY:
         db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
 
 

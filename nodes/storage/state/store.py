@@ -35,7 +35,6 @@ from bus_kv.runtime.clock import Clock
 from nodes.memory import Budget
 from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
 from nodes.storage.sandbox.runner import SqlRunner
-from nodes.storage.state.conversion import convert
 from nodes.storage.state.file import (
     CanReplay,
     Invalidated,
@@ -117,13 +116,8 @@ class StateStore:
     order of submission, and are durable when they are answered. Reads may overtake them and each other.
     """
 
-    def __init__(
-        self, directory: Path, incarnation: str, knobs: Knobs, can_replay: CanReplay | None, format: Callable[[], int]
-    ) -> None:
-        """Open the file. Raises DiskError if it is damaged or belongs to another log.
-
-        `format` returns the format of the data directory. The flush thread calls it.
-        """
+    def __init__(self, directory: Path, incarnation: str, knobs: Knobs, can_replay: CanReplay | None) -> None:
+        """Open the file. Raises DiskError if it is damaged, belongs to another log, or still has format 1."""
         budget = Budget.of(knobs)
         self._file = StateFile(directory, incarnation, budget.duckdb_mb, can_replay)
         self.path = self._file.path
@@ -142,9 +136,7 @@ class StateStore:
         """Time at which the node counts as idle unless another flush arrives."""
         self._flushed_bytes = 0
         """Bytes of operations flushed since the last checkpoint."""
-        self._format, self._conversion = format, convert(self._file)
         self._chores = [
-            _Chore("the conversion to format 2", self._convert, IDLE_S),
             _Chore("retention", self._retain, knobs.retention_interval_s),
             _Chore("the retention of keyspaces", self._thin, knobs.retention_interval_s),
             _Chore("the deletion of dead rows", self._delete_dead, 0.0),
@@ -368,8 +360,6 @@ class StateStore:
         return result
 
     def _write(self, effect: disk.StateWrite) -> disk.Answered:
-        if not self._file.has_pieces:  # the first step, so that a new file never gets a large value in one row
-            self._convert(is_due=isinstance(effect, disk.Flush) and any(effect.mark.purged))
         if isinstance(effect, disk.Flush):
             return effect.answer(self._flush(effect))
         if isinstance(effect, disk.Drop):
@@ -517,22 +507,6 @@ class StateStore:
             lasting = [f"{name} fails: {reasons[1]}" for name, reasons in self._failures.items() if reasons[1:]]
             self._on_event(MaintenanceFailed("; ".join(lasting)))
 
-    def _convert(self, is_due: bool = False) -> bool:
-        """Do a step of the conversion. A purge makes it due: it may arrive before the map with its format."""
-        if self._file.is_converted or not (is_due or self._format() >= 2):
-            return False
-        tables = self._file.tables
-        try:
-            next(self._conversion, None)
-        except duckdb.Error:
-            self._conversion = convert(self._file)
-            raise
-        if tables != self._file.tables:
-            self._checkpoint()  # a new table must not depend on WAL replay
-        if self._file.is_converted:
-            log.info("the state has format 2")
-        return not self._file.is_converted
-
     def _retain(self) -> bool:
         self._retention.apply(self._file, self.history_ms())
         return False
@@ -549,10 +523,10 @@ class StateStore:
         return any(self._file.layout.dead.values())
 
     def _collect(self) -> bool:
-        return self._file.has_pieces and self._file.do(partial(collect_large, spaces=self._file.layout.dead))
+        return self._file.do(partial(collect_large, spaces=self._file.layout.dead))
 
     def _list_keys(self) -> bool:
-        return self._file.is_converted and self._file.is_hashed and self._file.do(list_keys)
+        return self._file.is_hashed and self._file.do(list_keys)
 
     def _checkpoint(self) -> None:
         """Move the WAL into the file. Without space or memory it is retried later. Raises DiskError for damage."""

@@ -1,4 +1,4 @@
-"""Large values, which format 2 stores once and in pieces, as PostgreSQL's TOAST does.
+"""Large values, which the state stores once and in pieces, as PostgreSQL's TOAST does.
 
 DuckDB bounds vectors and row groups in rows, not in bytes. With a megabyte in each row, a checkpoint runs out of
 memory, and a small write rewrites its large neighbours. So the `value` of a record or of an oplog row is NULL if it is

@@ -116,8 +116,7 @@ class Scans:
 
     @cached_property
     def _has_large(self) -> bool:
-        has_table = schema.scalar(self._db, "SELECT count(*) FROM duckdb_tables() WHERE table_name = 'large'")
-        return bool(has_table and self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
+        return bool(self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
 
     def _pieces(
         self, view: str, segment: StateSegment, has_values: bool, shards: Sequence[ShardBounds]

@@ -288,15 +288,3 @@ async def closing_the_client_ends_everything(db: Client, cluster: Cluster) -> No
     assert (await keys(db), await keys(db, "up/")) == (["ticket", "token"], [])
     assert await without_block.wait_lost()
     assert (await db.get("_lock/other/holder")).found, "code that was not cancelled may still rely on it"
-
-
-@pytest.mark.slow
-async def test_a_cluster_in_the_old_format_refuses_at_once(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, starts_in_oldest_format=1) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root) as db,
-    ):
-        for begin in (db.lock("job").acquire, db.session().open):
-            with pytest.raises(PreconditionFailed, match="bus-kv upgrade finish"):
-                await begin()
-        assert await db.count() == 0

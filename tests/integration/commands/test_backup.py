@@ -519,17 +519,6 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
         assert (await ok(cluster, "backup", path))["rows"] == 2
 
 
-@pytest.mark.slow
-async def test_a_backup_works_before_an_upgrade_is_finished_and_a_restore_after(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path / "a", starts_in_oldest_format=1) as cluster:
-        await cluster.bus.ok("put", key="a", value="1")
-        assert (await ok(cluster, "backup", tmp_path / "b"))["rows"] == 1
-        refused = await cluster.command("restore", str(tmp_path / "b"), "--as", "copy")
-        assert (refused.code, "upgrade finish" in refused.err) == (1, True)
-        await ok(cluster, "upgrade", "finish")
-        await ok(cluster, "restore", tmp_path / "b", "--as", "copy")
-
-
 # ---- damage ----
 
 

@@ -267,16 +267,14 @@ async def test_an_upgrade_from_the_last_format(
     try:
         cluster.start_coordinator()
         cluster.start_node("n1")
+        await cluster.wait_formed()  # until then the map has the oldest format of that release
         cluster.start_node("n2")
         await cluster.wait_formed()
         async with console_on(nats_url, root) as url:
             web = Http(url)
 
             def shows_both(view: Any) -> bool:
-                return len(view["nodes"]) == 2 and all(
-                    n["state"] == "up" and (n["memory_bytes"] or "without samples" in n["trouble"])
-                    for n in view["nodes"]
-                )
+                return len(view["nodes"]) == 2 and all(n["state"] == "up" and n["memory_bytes"] for n in view["nodes"])
 
             nodes = (await web.shown("cluster", shows_both))["nodes"]
             assert [node["release"] for node in nodes] == [previous.version, bus_kv.__version__]

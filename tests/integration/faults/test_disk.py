@@ -149,6 +149,7 @@ async def test_a_damaged_write_ahead_log_is_refused(
     ("rows", "says"),
     [
         ("('format', '99'), ('format_release', '7.0.0')", "install release 7.0.0 or later"),
+        ("('format', '1')", "install release 0.3.0 first, and run `bus-kv upgrade finish`"),
         ("('format_version', '7')", "is from release 0.1.0, which cannot be upgraded"),
     ],
 )

@@ -173,7 +173,6 @@ async def test_a_slice_cannot_be_guessed_and_a_lost_one_names_the_remedy(filled:
         reply = await bus.ask("node.n1.verb.get", slice=forged)
         assert_failure(reply, "SHARD_UNAVAILABLE", 503, says="send the original request again")
         assert reply.fields["retry"] is False
-    # Release 0.2.0 numbers its replies to other nodes from 1.
     assert_failure(await bus.ask("get", slice=f"n1.1.{rest}"), "MALFORMED_REQUEST", 400)
 
 

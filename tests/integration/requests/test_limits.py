@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 import bus_kv
-from bus_kv.errors import CursorTooOld, MalformedRequest, PreconditionFailed, QuotaExceeded
+from bus_kv.errors import CursorTooOld, MalformedRequest, QuotaExceeded
 from tests.support.cluster import assert_failure, cluster_on, unique, until
 
 if TYPE_CHECKING:
@@ -300,16 +300,6 @@ async def test_invalid_limits_are_refused(kv: bus_kv.Client) -> None:
     for name, value in (("history_s", -1), ("default_ttl_ms", 0), ("quota_bytes", "1 GB")):
         with pytest.raises(MalformedRequest, match=f"{name} must be a whole number"):
             await kv.admin("config", {name: value})
-
-
-@pytest.mark.slow
-async def test_limits_need_format_2(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, starts_in_oldest_format=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
-        with pytest.raises(PreconditionFailed, match="upgrade finish"):
-            await db.create_keyspace("logs", quota_bytes=1)
 
 
 @pytest.mark.slow

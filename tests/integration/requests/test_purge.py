@@ -158,26 +158,6 @@ async def test_a_purge_covers_a_write_whose_rollback_is_reported_later(nats_url:
         assert await oplog() == [["lost", "shown", "rolled_back"], ["key", None, "deleted"]]
 
 
-@pytest.mark.slow
-async def test_a_purge_needs_format_2(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, starts_in_oldest_format=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
-        await db.put("key", "secret")
-        with pytest.raises(bus_kv.PreconditionFailed, match="upgrade finish"):
-            await db.purge("key")
-        assert_failure(await cluster.bus.ask("purge", key="key"), "PRECONDITION_FAILED", 412, says="upgrade finish")
-        await cluster.admin("upgrade", finish=True)
-
-        async def node_has_the_new_map() -> bool:  # the reply of the coordinator can overtake it
-            return bool((await cluster.until_ok("map", cached=True))["format"] == 2)
-
-        await until(node_has_the_new_map)
-        await cluster.until_ok("purge", key="key")
-        assert [past.op async for past in db.history("key")] == ["purge"]
-
-
 # ---- backups ----
 
 

@@ -28,7 +28,6 @@ from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange, ch
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import (
-    STAGING_FORMAT,
     Configuration,
     DeletedRange,
     Group,
@@ -106,13 +105,13 @@ STEP = t.Step(
 
 def samples(format: int) -> dict[str, Sample]:
     """Return a sample of everything that is stored or sent in this format. Add what a new format adds."""
-    return {**_entries(format), **_positional(), **_maps(format), **_heartbeats()}
+    return {**_entries(), **_positional(), **_maps(format), **_heartbeats()}
 
 
 # ---- the log ----
 
 
-def _entries(format: int) -> dict[str, Sample]:
+def _entries() -> dict[str, Sample]:
     done, new, gone = b.ABSENT, b.CREATED, b.DELETED
     decided = STEP._replace(kind=t.COMMITTED).encode()
     writes = {
@@ -135,10 +134,9 @@ def _entries(format: int) -> dict[str, Sample]:
         "hold": _write([(b.TXN_STEP, STEP.encode(), done), (b.PUT, b"v", done)], atomic=True),
         "decision": _write([(b.DECIDE, b"print", done), (b.TXN_STEP, decided, done)], atomic=True),
         "abort": _write([(b.ABORT, None, b.REFUSED)]),
+        "refresh": _write([(b.REFRESH, None, b.REFRESHED)], conditions={0: (5, 6)}, ttls_ms={0: 1000}),
+        "purge": _write([(b.PURGE, None, gone), (b.PURGE, None, b.PURGED_ABSENT)]),
     }
-    if format >= 2:
-        writes["refresh"] = _write([(b.REFRESH, None, b.REFRESHED)], conditions={0: (5, 6)}, ttls_ms={0: 1000})
-        writes["purge"] = _write([(b.PURGE, None, gone), (b.PURGE, None, b.PURGED_ABSENT)])
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()
@@ -229,9 +227,8 @@ def a_full_map(format: int) -> ShardMap:
         Shard("s2", "users", b"", None, "g2"),
     ]
     node = Node("n1", "disk1", NodeState.DRAINING, "zone", 2, -20_000, "0.2.0", (1, 1))
-    keyspaces = {"default": RANGE, "users": HASH}
-    if format >= STAGING_FORMAT:
-        keyspaces["_staged-1"] = Keyspace(number=4, staging=Staging("users", TIME_MS, 11, 10, True))
+    staged = Keyspace(number=4, staging=Staging("users", TIME_MS, 11, 10, True))
+    keyspaces = {"default": RANGE, "users": HASH, "_staged-1": staged}
     return ShardMap(
         9,
         12,

@@ -33,7 +33,7 @@ from tests.support.releases import find_release
 if TYPE_CHECKING:
     from pathlib import Path
 
-OLD, NEW = (FORMAT - 1, FORMAT - 1), (FORMAT - 1, FORMAT)
+OLD, NEW = (FORMAT - 2, FORMAT - 1), (FORMAT - 1, FORMAT)
 """The formats of the previous release and of this one."""
 FUTURE = {"format": FORMAT + 1, "format_release": "9.0.0", "anything": "else"}
 """The document of a newer release's map."""
@@ -76,9 +76,9 @@ def test_a_new_coordinator_first_waits_for_the_other_processes() -> None:
 
 
 def test_a_feature_of_the_new_format_is_refused_until_then() -> None:
-    require_format(2, 2, "restore")
-    with pytest.raises(PreconditionFailed, match=r"restore needs format 2.*bus-kv upgrade finish"):
-        require_format(1, 2, "restore")
+    require_format(3, 3, "a feature")
+    with pytest.raises(PreconditionFailed, match=r"a feature needs format 3.*bus-kv upgrade finish"):
+        require_format(2, 3, "a feature")
 
 
 @pytest.mark.parametrize(("knob", "format"), [(False, FORMAT), (True, FORMAT_OLDEST)])
@@ -132,6 +132,11 @@ def test_a_map_of_the_first_release_is_refused() -> None:
     document = {name: value for name, value in to_document(MAP).items() if "format" not in name}
     with pytest.raises(UnusableFormat, match=r"release 0\.1\.0"):
         stored_map(document)
+
+
+def test_a_map_of_a_skipped_format_names_the_release_in_between() -> None:
+    with pytest.raises(UnusableFormat, match=r"install release 0\.3\.0 first"):
+        stored_map(to_document(MAP) | {"format": 1})
 
 
 # ---- a node ----

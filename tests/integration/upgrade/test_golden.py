@@ -18,7 +18,6 @@ from tests.support.cluster import cluster_on
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.parametrize("format", range(FORMAT_OLDEST, FORMAT + 1))
 KEYED_BY_ID = (
     "keyspaces",
     "staged",
@@ -34,6 +33,11 @@ KEYED_BY_ID = (
     "queue_weights",
 )
 """Fields whose value may be a dictionary that is not a record."""
+
+
+@pytest.fixture(params=range(FORMAT_OLDEST, FORMAT + 1))
+def format(request: pytest.FixtureRequest) -> int:
+    return int(request.param)
 
 
 def golden(format: int, name: str) -> dict[str, str]:
@@ -120,7 +124,16 @@ def test_messages_and_tables_keep_their_shapes(format: int, tmp_path: Path) -> N
 
 
 async def test_a_node_serves_the_golden_data_directory(format: int, nats_url: str, tmp_path: Path) -> None:
-    shutil.unpack_archive(folder_of(format) / "data.zip", tmp_path)
+    await assert_is_served(folder_of(format) / "data.zip", format, nats_url, tmp_path)
+
+
+async def test_a_node_serves_rows_and_log_entries_of_format_1(nats_url: str, tmp_path: Path) -> None:
+    """Release 0.2.0 wrote this directory. Release 0.3.0 finished its upgrade, converted the state, and was killed."""
+    await assert_is_served(folder_of(2).with_name("1-upgraded-to-2.zip"), 2, nats_url, tmp_path)
+
+
+async def assert_is_served(archive: Path, format: int, nats_url: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(archive, tmp_path)
     async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
         cluster.start_node("n1", data=tmp_path / "n1")
         cluster.start_coordinator()  # it restores the map from the node
@@ -128,13 +141,10 @@ async def test_a_node_serves_the_golden_data_directory(format: int, nats_url: st
         assert (await cluster.bus.ok("map"))["format"] == format
         assert await contents(cluster) == json.loads((tmp_path / "expected.json").read_text())
         assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "3"
-        await cluster.admin("upgrade", finish=True)  # the single node keeps serving, with a lowered floor
+        await cluster.admin("upgrade", finish=True)
         await cluster.wait_healthy()
         assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "4"
-        assert "min_copies 1" in (await cluster.bus.ok("health"))["warnings"][0]
         before = await contents(cluster)
-        if format == 1:
-            await cluster.until_logged("n1", "the state has format 2")
         cluster.restart("n1")
         await cluster.wait_healthy()
         assert await contents(cluster) == before

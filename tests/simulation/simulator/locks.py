@@ -48,7 +48,7 @@ def for_locks(shape: Shape, world: World) -> Shape:
         for own in shape.layouts
     ]
     # With room for only a few unflushed writes, the refreshes of the waiters would overload a healed cluster for ever.
-    knobs = replace(shape.knobs, starts_in_oldest_format=False, unflushed_bytes_max=1_000_000)
+    knobs = replace(shape.knobs, unflushed_bytes_max=1_000_000)
     safety_ns = max(shape.safety_ns, 4 * SECOND_NS // shape.haste)
     shape = replace(shape, layouts=layouts, knobs=knobs, safety_ns=safety_ns, clients=1, doomed="")
     shape = replace(shape, off="")  # a clock that is weeks ahead would keep the keys of the dead for weeks

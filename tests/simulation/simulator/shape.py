@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from bus_kv.protocol.shard_map import majority
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
 
@@ -161,7 +160,7 @@ def draw_shape(world: World, haste: int = 0) -> Shape:
     lease = world.random("lease")
     knobs = replace(shape.knobs, read_lease_ms=lease.choice([100, 100, 100 // haste]))
     shape = replace(shape, knobs=knobs, has_drift=lease.random() < DRIFTING_RUNS)
-    if FORMAT_OLDEST < FORMAT and world.random("format").random() < UPGRADING_RUNS:
+    if world.random("format").random() < UPGRADING_RUNS:
         shape = replace(shape, knobs=replace(shape.knobs, starts_in_oldest_format=True))
     if not shape.layouts or random.random() >= DELETING_RUNS:
         return shape

@@ -147,7 +147,6 @@ class Store:
                 self.floors.get(shard.keyspace, 7),
                 keyspace.min_copies or 7,
                 min(keyspace.replication_factor, *factors) // 2 + 1,
-                min(len(map.nodes), 2) if map.format == 1 else 7,
             )
         self.keepers = {id: group for id, group in self.keepers.items() if id in map.groups}
         for id, group in map.groups.items():

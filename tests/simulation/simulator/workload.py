@@ -161,11 +161,6 @@ class Workload:
         assert isinstance(self._process.machine, Session)
         return self._process.machine
 
-    @property
-    def _may_purge(self) -> bool:
-        shape = self._cluster.shape
-        return shape.has_purges and not shape.knobs.starts_in_oldest_format
-
     def _think(self) -> None:
         pause_ns = self._random.randint(0, 60) * MILLISECOND_NS
         self._world.after(pause_ns // self._cluster.shape.haste, self._next)
@@ -197,7 +192,7 @@ class Workload:
             call = Call(self._name, Kind.GET, key, self._world.now_ns)
         elif choice < 0.55:
             call = Call(self._name, Kind.DELETE, key, self._world.now_ns)
-            call.is_purge = not is_atomic and self._may_purge and self._random.random() < 0.7
+            call.is_purge = not is_atomic and self._cluster.shape.has_purges and self._random.random() < 0.7
             if call.is_purge and self._random.random() < 0.3:
                 keyspace, key = keys[0][0], keys[0][1] + b"#"  # the counter
                 call.key = key

@@ -252,9 +252,3 @@ def test_a_shard_is_not_named_like_a_group() -> None:
     harness.ask("create_shard", shard="g7")
     (refusal,) = harness.replies
     assert "name of a group" in refusal.message
-
-
-def test_primary_zones_need_a_finished_upgrade() -> None:
-    harness = Harness()
-    harness.ask("config", map=a_map(format=1), primary_zones=["a"])
-    assert "upgrade finish" in harness.replies[0].message

@@ -220,11 +220,9 @@ def test_places_follow_the_numbers_and_a_gap_is_refused() -> None:
     assert [place_of(id) for id in ("n1", "n10", "db-2-node-0", "db-node-9", "alpha")] == [1, 10, 1, 10, 0]
 
     def with_nodes(*ids: str) -> ShardMap:
-        return ShardMap(nodes={id: a_node(id) for id in ids}, format=2)
+        return ShardMap(nodes={id: a_node(id) for id in ids})
 
     check_autoscale("3:9", with_nodes("db-0", "db-1", "db-2"))
     for ids in (("db-1", "db-2", "db-3"), ("n1", "n2", "n4"), ("n1", "n2", "alpha")):
         with pytest.raises(PreconditionFailed, match="without a gap"):
             check_autoscale("3:9", with_nodes(*ids))
-    with pytest.raises(PreconditionFailed, match="upgrade finish"):
-        check_autoscale("3:9", replace(with_nodes("n1"), format=1))

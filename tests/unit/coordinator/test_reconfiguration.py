@@ -215,7 +215,7 @@ def test_a_move_does_not_remove_a_member_that_the_majority_needs() -> None:
 
 def test_three_of_five_replicas_all_acknowledge_so_any_one_can_be_sealed() -> None:
     group = group_of(4, factor=5)
-    view, map = all_well(group), replace(map_of(group, nodes=4), format=2)
+    view, map = all_well(group), map_of(group, nodes=4)
     view.down.add("n4")
     shrunk = next_map(map, view, Knobs(), lambda: "t").groups["g1"]
     assert (shrunk.members, shrunk.quorum) == (MEMBERS[:3], 3)

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.admin import ABOVE_EPOCH_MAX
-from bus_kv.protocol.codec import encode_json, unshaped
+from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.messages.shards import KeyCount
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
@@ -29,9 +29,9 @@ A, B = "_staged-a", "_staged-b"
 class Cluster:
     """A coordinator whose groups do what it asks, unless they are `stalled`."""
 
-    def __init__(self, format: int = 2) -> None:
+    def __init__(self) -> None:
         nodes = nodes_of(members_of("n1 n2 n3")).values()
-        self.map = a_map(a_group(), nodes=nodes, format=format)
+        self.map = a_map(a_group(), nodes=nodes)
         self.view = ClusterView()
         count_none: Any = lambda _node, _request, reply: reply(KeyCount(0))  # noqa: E731
         self.view.settings = replace(self.view.settings, auto_balance=False)
@@ -75,15 +75,6 @@ class Cluster:
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(ClusterView, "is_up", lambda *_: True)
     return Cluster()
-
-
-def test_format_1_refuses_staging_and_its_documents_have_no_new_field() -> None:
-    cluster = Cluster(format=1)
-    (refusal,) = cluster.send("stage_keyspace", name=A, keyspace="k")
-    assert "bus-kv upgrade finish" in refusal.message
-    change = delta(replace(cluster.map, keyspaces={}), cluster.map)
-    for document in (to_document(cluster.map), change, unshaped(cluster.map.public())):
-        assert b"stag" not in encode_json(document)
 
 
 @pytest.mark.parametrize(

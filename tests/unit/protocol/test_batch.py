@@ -163,7 +163,7 @@ def test_an_invalid_ttl_is_refused(ttls_ms: Any) -> None:
         check_batch(gathered(kinds=bytes([PUT, PUT, DELETE]), values=[b"", b"", None], ttls_ms=ttls_ms), SIZES)
 
 
-def test_digests_are_those_of_format_1() -> None:
+def test_digests_are_those_of_earlier_releases() -> None:
     """Otherwise a repeat after an upgrade would count as another request."""
     assert (
         digests(gathered(ttls_ms={0: 5000, 1: -7}, conditions={0: (1, 2), 2: None})).hex() == "0903e134792334bd1de8d990"

@@ -2,6 +2,7 @@
 
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from bus_kv.core.disk import Append, EntryRow, LogRead, Trim
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.format import FORMAT
+from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from nodes.storage.log import LOG_NAME, DiskError, NodeLog
 from tests.support.command import DEADLINE_S
 from tests.support.log import Log
@@ -94,6 +95,24 @@ def test_the_map_is_remembered_change_by_change(tmp_path: Path) -> None:
 def test_a_map_raises_the_format_of_the_directory_and_never_lowers_it(tmp_path: Path) -> None:
     with pytest.raises(DiskError, match=f"has format {FORMAT + 1}"):
         map_after(tmp_path, {**shard_map(1), "format": FORMAT + 1}, shard_map(2))
+
+
+def test_a_directory_of_too_old_a_format_is_used_only_if_it_has_stored_nothing(tmp_path: Path) -> None:
+    """The previous release gives a new directory its own oldest format, until the first map."""
+
+    def execute(statement: str) -> list[Any]:
+        with closing(sqlite3.connect(tmp_path / LOG_NAME, isolation_level=None)) as db:
+            return db.execute(statement).fetchall()
+
+    lower = f"UPDATE meta SET value = {FORMAT_OLDEST - 1} WHERE name = 'format'"
+    NodeLog(tmp_path, "n1").close()
+    execute(lower)
+    NodeLog(tmp_path, "n1").close()
+    assert execute("SELECT value FROM meta WHERE name = 'format'") == [(str(FORMAT_OLDEST),)]
+    map_after(tmp_path, shard_map(1))
+    execute(lower)
+    with pytest.raises(DiskError, match=f"needs at least format {FORMAT_OLDEST}: install release"):
+        NodeLog(tmp_path, "n1")
 
 
 def test_a_read_of_many_small_entries_fits_into_one_message(log: Log) -> None:

@@ -1,4 +1,4 @@
-"""Large values, the conversion to format 2, the list of the oplog's keys, and maintenance that fails."""
+"""Large values, the list of the oplog's keys, and maintenance that fails."""
 
 import errno
 import random
@@ -15,12 +15,11 @@ import pytest
 from bus_kv.core.disk import ChangesRead, Drop, HistoryOf, SaveRecords
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from nodes.storage.state import conversion, history, store, values
-from nodes.storage.state.file import StateFile
+from nodes.storage.state import history, store, values
 from tests.support import state as support
 from tests.support.maps import WHOLE
 from tests.support.slow import slow
-from tests.support.state import INCARNATION, RandomWriter, State, Writer, puts, tokens, transfer
+from tests.support.state import RandomWriter, State, Writer, puts, tokens, transfer
 
 SIZES = (0, 3, values.INLINE_BYTES_MAX, values.INLINE_BYTES_MAX + 1, 5 * values.PIECE_BYTES, 70_001)
 MB = 1_000_000
@@ -38,7 +37,6 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values, "BATCH_BYTES", 100_000)
     monkeypatch.setattr(values, "NAMES_MAX", 7)
-    monkeypatch.setattr(conversion, "STEP_BYTES", 400_000)
 
 
 def filled(directory: Path, flushes: int = 4, **settings: Any) -> tuple[State, RandomWriter]:
@@ -134,42 +132,6 @@ def test_large_values_need_little_memory_and_are_not_written_again(tmp_path: Pat
         assert state.records(keys) == sorted((key, *record) for key, record in writer.on_disk.kv.items())
         assert state.maintenance.empty()
         assert state.failures.empty()
-
-
-# ---- format 2 ----
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("small_steps")
-def test_a_conversion_goes_on_after_any_step(tmp_path: Path) -> None:
-    state, writer = filled(tmp_path, flushes=3, format=lambda: 1)
-    steps = 0
-    while not state.store._file.is_converted:
-        state.store.close()
-        with closing(StateFile(tmp_path, INCARNATION, 64)) as file:
-            for _ in zip(range(3), conversion.convert(file), strict=False):
-                steps += 1
-        state = State(tmp_path, format=lambda: 1)  # does not convert by itself
-        state.ask(writer.flush(puts(tokens(b"step %d" % steps), bytes(5000))))
-        assert_every_read_agrees(state, writer)
-    assert steps > 6
-    for table in ("oplog", "kv_1"):
-        assert state.fetch(f"SELECT max(octet_length(value)) FROM state.{table}") == [(values.INLINE_BYTES_MAX,)]
-    state.store.close()
-
-
-@pytest.mark.usefixtures("hurried", "small_steps")
-def test_the_state_keeps_format_1_until_the_upgrade_is_finished(tmp_path: Path) -> None:
-    formats = [1]
-    state, writer = filled(tmp_path, flushes=2, format=lambda: formats[-1])
-    with closing(state.store):
-        assert not state.store._file.has_pieces
-        formats.append(2)
-        for _ in range(100):
-            if not state.store._file.is_converted:
-                state.ask(writer.flush(puts(tokens(b"meanwhile"), bytes(5000))))
-        assert state.store._file.is_converted
-        assert_every_read_agrees(state, writer)
 
 
 # ---- maintenance ----

@@ -124,14 +124,6 @@ def test_a_tombstone_dies_with_its_range(state: State) -> None:
     assert len(state.ask(HistoryOf("g2", KEY, None, 10, 10**6))) == 1
 
 
-def test_a_purge_may_arrive_before_the_map_with_its_format(tmp_path: Path) -> None:
-    state, writer = State(tmp_path, format=lambda: 1), Writer()
-    state.ask(writer.flush(puts([KEY])))
-    state.ask(writer.flush(purge(KEY)))
-    assert [row[2] for row in state.ask(HistoryOf("g1", KEY, None, 10, 10**6))] == ["purge"]
-    state.store.close()
-
-
 def test_an_export_omits_purged_keys_that_it_has_read_ahead(state: State) -> None:
     writer, names = Writer(), [b"%04d" % i for i in range(1000)]
     state.ask(writer.flush(puts(tokens(*names))))

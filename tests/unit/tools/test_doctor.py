@@ -11,7 +11,10 @@ def test_moving_shards_are_reported_as_ok() -> None:
 
 
 def test_a_drained_node_is_reported_as_ok() -> None:
-    nodes = [NodeStats("n1", "up", None, None, None, 1, 0), NodeStats("n2", "drained", None, None, None, 0, 0)]
+    nodes = [
+        NodeStats("n1", "up", None, None, None, 1, 0, None, None),
+        NodeStats("n2", "drained", None, None, None, 0, 0, None, None),
+    ]
     finding = _nodes(stats_of(healthy_nodes=1, total_nodes=2, nodes=nodes))
     assert (finding.ok, finding.found) == (True, "1 of 2 are up, n2 is drained")
 
