@@ -29,9 +29,12 @@ def stats_of(**fields: Any) -> ClusterStats:
 def group_stats_of(id: str, **fields: Any) -> GroupStats:
     unknown = dict.fromkeys(["keys", "bytes", "last_seq", "commit_seq", "flushed_seq", "operations", "load"])
     roles = {"primary": "n1", "epoch": 1, "state": "active", "members_wanted": 1, "under_replicated": False}
-    return replace(shaped({"id": id, **roles, **unknown, "shards": 0, "replicas": []}, GroupStats), **fields)
+    return replace(
+        shaped({"id": id, **roles, **unknown, "missing": 0, "shards": 0, "replicas": []}, GroupStats), **fields
+    )
 
 
 def health_of() -> Health:
     sizes = {"map_version": 1, "shards": 0, "groups": 0, "nodes": 1, "value_bytes_max": 1000}
-    return shaped({"status": "ok", "reasons": [], "serving": True, "node": "n1", "not_ready": [], **sizes}, Health)
+    troubles = dict.fromkeys(["reasons", "warnings", "below_floor", "not_ready"], ())
+    return shaped({"status": "ok", "serving": True, "node": "n1", **troubles, **sizes}, Health)

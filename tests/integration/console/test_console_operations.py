@@ -261,7 +261,7 @@ async def test_an_upgrade_from_the_last_format(
     root: str,
     tmp_path: Path,
 ) -> None:
-    cluster = MixedCluster(nats_url, root, tmp_path, NO_DETECTION)
+    cluster = MixedCluster(nats_url, root, tmp_path, {**NO_DETECTION, "min_copies": 1})
     cluster.previous, cluster.old = previous, {"n1", "c1"}
     await cluster.open()
     try:

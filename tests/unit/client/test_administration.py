@@ -12,9 +12,8 @@ from bus_kv.protocol.status import GroupStats, Health
 from tests.support.status import group_stats_of, health_of, map_of, node_of, shard_of
 
 
-def test_replies_may_lack_the_fields_since_0_2_0_and_may_have_unknown_ones() -> None:
+def test_replies_may_have_unknown_fields() -> None:
     health, group = unshaped(health_of()), unshaped(group_stats_of("g1"))
-    del health["warnings"], health["below_floor"], group["missing"]
     assert shaped(health | {"future": 1}, Health) == health_of()
     assert shaped(group | {"future": 1}, GroupStats) == group_stats_of("g1")
 
