@@ -167,6 +167,8 @@ class Knobs(InternalKnobs):
 
     suspect_after_ms: int = 250
     """A client or gateway reports a node as suspect after this long without a reply, plus three `round_trip_ms`."""
+    disk_slow_ms: int = 1000
+    """A node reports its disk as slow when a write to its log has waited this long. Its primaries then move."""
     lease_s: float = 3.0
     """A standby coordinator takes over when the lease has not changed for this long."""
     restart_wait_s: float = 300.0

@@ -36,6 +36,7 @@ from coordinator.context import CoordinatorConfig, CoordinatorContext
 from coordinator.groups.detector import Detector, Monitor
 from coordinator.groups.failover import Failovers, groups_below_floor, next_groups, nodes_to_poll
 from coordinator.groups.roles import new_epochs, with_write_quorums
+from coordinator.groups.witness import Witness
 from coordinator.lease import Lease
 from coordinator.shards.hand_over import HandOverDriver, with_finished_hand_overs, with_shard_moves
 from coordinator.shards.layout import first_layout
@@ -70,6 +71,7 @@ class CoordinatorMachine:
         self._detector = Detector(knobs, settings_of(ShardMap(), knobs))
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
         self._failovers = Failovers(context)
+        self._witness = Witness(context)
         self._range_orders = RangeOrders(context)
         self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
@@ -331,6 +333,7 @@ class CoordinatorMachine:
         if not self.lease.active or map is None:
             return
         self._failovers.repeat_activation(beat.node, map)
+        self._witness.on_heartbeat(beat, map)
         # Nodes learn of a newer map from each other, but only if one of them received it.
         versions = [other.map_version for id, other in view.beats.items() if id not in view.down]
         if max(versions, default=-1) < map.map_version:

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.admin_replies import StoreServers
+from bus_kv.protocol.amnesia import Amnesia
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
 from bus_kv.protocol.ranges import HandOver, Ranges
 from bus_kv.protocol.settings import Settings
@@ -229,6 +230,10 @@ class Observations:
     """Nodes that were down recently. Other nodes are preferred as primaries."""
     full: set[str] = field(default_factory=set)
     """Nodes whose disk is full."""
+    faulty: set[str] = field(default_factory=set)
+    """Nodes whose disk hangs, is slow or cannot be read."""
+    slow: set[str] = field(default_factory=set)
+    """Those of them whose writes have to wait."""
     quarantined: set[str] = field(default_factory=set)
     """Flapping nodes, which get no new replicas for now."""
     is_flapping: Callable[[str], bool] = lambda _: False
@@ -274,6 +279,10 @@ class Observations:
         if beat is None or beat.incarnation != member.incarnation:
             return None
         return beat.report(group)
+
+    def amnesia(self, group: str, member: Member) -> Amnesia | None:
+        report = self.report(group, member)
+        return report.amnesia if report else None
 
     def primary_report(self, group: Group) -> ReplicaReport | None:
         primary = group.member(group.primary)

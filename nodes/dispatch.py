@@ -172,7 +172,7 @@ class Dispatcher:
             match notice:
                 case replication.Ack():
                     has_work = log.on_acknowledgement(notice)
-                case replication.ReadIndex():
+                case replication.ReadIndex() if node.is_running:  # a starting node may be about to find its amnesia
                     node.check_epoch(notice.epoch)
                     has_work = log.follower.on_read_index(notice)
                 case replication.Here() if log.progress is not None:

@@ -12,6 +12,8 @@ from bus_kv.runtime.driver import Driver
 from nodes.node import NodeMachine
 from nodes.replica import Replica
 from nodes.status import reports
+from nodes.status.heartbeats import heartbeat_of
+from nodes.status.readiness import amnesia_trouble
 from nodes.storage.log import NodeLog
 from nodes.storage.state.store import StateStore
 from observability import catalogue as c
@@ -42,6 +44,8 @@ def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateSto
     node = machine.map.nodes.get(machine.config.id)
     yield c.CLOCK_OFFSET, (node.clock_ahead_ms if node else 0) / 1000, ()
     yield c.DISK_STALLED, int(bool(machine.trouble)), ()
+    yield c.DISK_FAULTY, int(bool(machine.disk_fault)), ()
+    yield c.AMNESIA, int(bool(amnesia_trouble(heartbeat_of(machine, replicas), machine.map))), ()
     disk = os.statvfs(log.path.parent)
     yield c.DISK_FREE, disk.f_bavail * disk.f_frsize, ()
 

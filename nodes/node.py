@@ -40,6 +40,7 @@ from nodes.gateway.unroutable import Unroutable, can_route
 from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
 from nodes.gateway.weights import Weights
+from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Failover
 from nodes.groups.hand_over import HandOvers
@@ -54,6 +55,7 @@ from nodes.replica import Replica
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
 from nodes.status import reports
+from nodes.status.disk_watch import DiskWatch
 from nodes.status.heartbeats import Beats, Presence, Suspicions
 from nodes.status.map_reader import MapReader
 
@@ -87,6 +89,8 @@ class NodeMachine(Context):
         self._subscriptions = Subscriptions(self)
         self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
         self.failover = Failover(self, self.membership, self.beat)
+        self._amnesia = AmnesiaGuard(self, self._map_reader.refresh, self.beat)
+        self._disk_watch = DiskWatch(self, lambda: self._appended[0][1] if self._appended else 0, self.beat)
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
@@ -120,6 +124,8 @@ class NodeMachine(Context):
             self.sql,
             self.membership.snapshots,
             self.membership,
+            self._amnesia,
+            self._disk_watch,
             self.requests,
             self.suspicions,
             self.weights,
@@ -138,8 +144,8 @@ class NodeMachine(Context):
         self._timers = [component.timers for component in self._components]
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""
-        self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
-        """Appends in flight: (ticket, replicas with rows in it, callbacks)."""
+        self._appended: deque[tuple[int, int, list[Replica], list[Callable[[], None]]]] = deque()
+        """Appends in flight: (ticket, start time, replicas with rows in it, callbacks)."""
         self._shared_until_ns = 0
         self._logged_strains: list[str] = []
         self._logged_map = self.map
@@ -160,10 +166,23 @@ class NodeMachine(Context):
                 if self.log_stalled:
                     self._stall(log="")
                 self._on_durable(ticket)
-            case machine.Responded(correlation, body) if not self.calls.on_responded(event):
-                self.gateway.on_response(correlation, body, now_ns)
+            case machine.Responded(correlation, body):
+                if not self.calls.on_responded(event):
+                    self.gateway.on_response(correlation, body, now_ns)
+            case machine.Stored(correlation) if correlation == self._amnesia.correlation:
+                self._amnesia.on_stored(event)
             case machine.Stored():
                 self._on_stored(event)
+            case Answered(ticket, result):
+                self._disk_queries.pop(ticket)(result)
+                self._share_memory()  # an index that grows has flushes, or reads pages of keys
+            case machine.RowsWanted():
+                self.sql.on_rows_wanted(event)
+            case _:
+                self._on_disk_report(event)
+
+    def _on_disk_report(self, event: Event) -> None:
+        match event:
             case machine.AppendStalled(reason):
                 self._stall(log=reason)
             case machine.FlushStalled(reason):
@@ -171,14 +190,11 @@ class NodeMachine(Context):
             case machine.MaintenanceFailed(reason):
                 self.maintenance_failure = reason
                 self._note_strains()
+            case machine.ReadFailed(reason):
+                self._disk_watch.on_read_failed(reason)
             case machine.Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
-            case Answered(ticket, result):
-                self._disk_queries.pop(ticket)(result)
-                self._share_memory()  # an index that grows has flushes, or reads pages of keys
-            case machine.RowsWanted():
-                self.sql.on_rows_wanted(event)
 
     def _on_calls(self, calls: Calls) -> None:
         if (longest := max(map(len, calls.bodies))) > self.payload.own_bytes:
@@ -250,6 +266,8 @@ class NodeMachine(Context):
         for replica in replicas:
             log = replica.log
             added, row = log.take_rows()
+            if replica.id in self.doubts:
+                self._amnesia.end_if_caught_up(log)
             if added or row is not None:
                 appending.append(replica)
                 entries += added
@@ -279,16 +297,19 @@ class NodeMachine(Context):
             return None
         map = shard_map.document_change(self._logged_map, self.map) if is_new_map else None
         append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
-        self._appended.append((append.ticket, appending, self._after_append))
+        append.doubts = {**self.doubts} if self._are_doubts_changed else None
+        append.is_probe = self._is_probing
+        self._appended.append((append.ticket, self.now_ns, appending, self._after_append))
         self._logged_map = self.map
         self._deleted, self._set_aside, self._after_append = [], [], []
+        self._are_doubts_changed = self._is_probing = False
         return append
 
     def _on_durable(self, ticket: int) -> None:
         """Report an fsync to the replicas whose rows it covers. A backup acknowledges; a primary may commit."""
         replicas = self.replicas
         while self._appended and self._appended[0][0] <= ticket:
-            _, appending, callbacks = self._appended.popleft()
+            _, _, appending, callbacks = self._appended.popleft()
             for replica in appending:
                 if replica.id in replicas.deferred:
                     replicas.use(replica.id)
@@ -527,6 +548,7 @@ class NodeMachine(Context):
             self.gateway.on_heartbeat(beat)
             self.suspicions.on_heartbeat(beat)
             self.weights.on_heartbeat(beat)
+            self._disk_watch.on_heartbeat(beat)
         elif beat.run > self.config.run:
             self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:
@@ -560,6 +582,7 @@ class NodeMachine(Context):
         self.now_ns = now_ns
         for replica in self.replicas.values():
             replica.log.lease.assume_longest_grant(now_ns)
+        self._amnesia.start()
         self._presence.start()
 
     def _run(self) -> None:
@@ -574,6 +597,7 @@ class NodeMachine(Context):
         self.fetch_map()
         self.beat()
         self.suspicions.start()
+        self._disk_watch.start()
 
     def leave(self, now_ns: int) -> None:
         """Step down and announce the shutdown. The next primaries decide the fate of uncommitted entries."""

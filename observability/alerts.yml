@@ -34,6 +34,22 @@ groups:
           summary: "{{ $labels.bus_kv_process }} cannot write its log or its state."
           action: Free up disk space. The node resumes automatically.
           runbook: docs/how-to/troubleshoot.md#buskvdiskfull
+      - alert: BusKvDiskFaulty
+        expr: bus_kv_disk_faulty > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.bus_kv_process }} hangs, is slow or cannot be read."
+          action: Check the disk and the kernel's log. Primaries have moved to a faster disk, if there is one.
+          runbook: docs/how-to/troubleshoot.md#buskvdiskfaulty
+      - alert: BusKvAmnesia
+        expr: bus_kv_disk_amnesia > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.bus_kv_process }} may have forgotten writes, and has no vote."
+          action: Start the other members of its groups. Run bus-kv doctor.
+          runbook: docs/how-to/troubleshoot.md#buskvamnesia
       - alert: BusKvDiskFilling
         expr: bus_kv_disk_free_bytes < 5e9
         for: 5m

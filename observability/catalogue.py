@@ -97,6 +97,10 @@ CLOCK_OFFSET = Metric(
     "offset of the node's clock from the majority (positive: ahead); 0 within the tolerance",
 )
 DISK_STALLED = Metric("bus_kv.disk.stalled", GAUGE, "1", "1 while the node cannot write its log or its state")
+DISK_FAULTY = Metric("bus_kv.disk.faulty", GAUGE, "1", "1 while the node's disk hangs, is slow or cannot be read")
+AMNESIA = Metric(
+    "bus_kv.disk.amnesia", GAUGE, "1", "1 while the node has no vote, because it may have forgotten writes"
+)
 DISK_FREE = Metric("bus_kv.disk.free", GAUGE, "By", "free space on the data directory's file system")
 
 # ---- coordinators ----

@@ -113,6 +113,12 @@ class MaintenanceFailed(Struct):
     reason: str
 
 
+class ReadFailed(Struct):
+    """The disk has answered a read of the state with an I/O error."""
+
+    reason: str
+
+
 class Checkpointed(Struct):
     """DuckDB's main file contains each group's log up to these seqs, independently of its write-ahead log."""
 
@@ -142,6 +148,7 @@ Event: TypeAlias = (
     | Answered
     | FlushStalled
     | MaintenanceFailed
+    | ReadFailed
     | Checkpointed
     | RowsWanted
 )

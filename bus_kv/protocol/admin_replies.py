@@ -140,6 +140,8 @@ class RecoveryPlan(Struct, kw_only=True):
     plan: str | None
     lost: list[str]
     unasked: list[str] = []
+    forgetful: list[str] = []
+    """Those of `lost` that run, but may have forgotten writes."""
     groups: list[StoppedGroup]
 
 

@@ -12,7 +12,9 @@ from bus_kv.protocol.public_map import GroupStatus, NodeStatus, PublicMap, Shard
 
 PAYLOAD_REASON, SUBSCRIPTIONS_WARNING = "max_payload", "NATS limits the subscriptions"
 FORBIDDEN_TROUBLE = "was forbidden by NATS"
-"""The fixed words of the three problems for which `bus-kv doctor` has its own advice. The replies have no codes."""
+SLOW_DISK, UNREADABLE_DISK = "has a disk that hangs or is slow", "cannot read its disk"
+AMNESIA_TROUBLE = "may have forgotten writes"
+"""The fixed words of the problems for which `bus-kv doctor` has its own advice. The replies have no codes."""
 
 
 class Health(Struct, kw_only=True):

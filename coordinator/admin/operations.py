@@ -321,6 +321,8 @@ class Reporter:
             return "it restarted", outage
         if old.primary != new.primary and old.primary in view.full:
             return "its disk is full", None
+        if old.primary != new.primary and old.primary in view.faulty:
+            return f"it {view.beats[old.primary].disk_fault}", None
         if old.primary != new.primary and old.primary in view.clocks.off:
             return "its clock is wrong", None
         if self._operations.running_failovers(old.id):
@@ -343,7 +345,7 @@ class Reporter:
             if attempt is not None and attempt.id == (group.epoch, group.nonce):
                 times["sealed"] = attempt.sealed_ns // MILLISECOND_NS
                 times["opened"] = attempt.opened_ns // MILLISECOND_NS
-                if ends := dict(sorted((member.node, end) for member, end in attempt.sealed.items())):
+                if ends := dict(sorted((member.node, end) for member, end in attempt.seals.ends.items())):
                     timeline.sealed, timeline.longest = ends, max(ends.values())
                     timeline.unknown_from_seq = None if timeline.old_primary in ends else timeline.longest[1] + 1
             timeline.duration_ms = _durations(times)

@@ -253,7 +253,7 @@ def _keeps_zones(group: Group, source: str, target: str, map: ShardMap, view: Cl
 
 def _unfit(view: ClusterView) -> set[str]:
     """Return the nodes that must not get new replicas."""
-    return view.quarantined | view.on_probation | view.full | view.clocks.off.keys()
+    return view.quarantined | view.on_probation | view.full | view.faulty | view.clocks.off.keys()
 
 
 def _target(group: Group, leaving: str, map: ShardMap, view: ClusterView, load: Counter[str]) -> Node | None:
@@ -266,13 +266,13 @@ def _target(group: Group, leaving: str, map: ShardMap, view: ClusterView, load: 
 
 
 def is_healthy(map: ShardMap, view: ClusterView) -> bool:
-    """Return whether every group is ACTIVE and fully replicated, with all members up."""
+    """Return whether every group is ACTIVE and fully replicated, with all members up and their disks sound."""
     up = sum(node.state is NodeState.UP for node in map.nodes.values())
     return not view.on_probation and all(
         group.state is GroupState.ACTIVE
         and not group.learners
         and len(group.members) >= min(group.factor, up)
-        and all(view.is_up(member) for member in group.members)
+        and all(view.is_up(member) and member.node not in view.faulty for member in group.members)
         for group in map.groups.values()
     )
 

@@ -359,6 +359,8 @@ class Monitor:
             return
         view.beats[beat.node], view.reported_ns[beat.node] = beat, context.now_ns
         (view.full.add if beat.trouble else view.full.discard)(beat.node)
+        (view.faulty.add if beat.disk_fault else view.faulty.discard)(beat.node)
+        (view.slow.add if beat.disk_wait_ms else view.slow.discard)(beat.node)
         self._detector.on_heartbeat(beat, context.now_ns, asked=not is_periodic)
         view.clocks.on_heartbeat(beat, context.now_ns // MILLISECOND_NS)
         if not beat.leaving:
@@ -405,6 +407,8 @@ class Monitor:
         if new.map_version > old.map_version:  # otherwise the store has lost these nodes
             for node in sorted(old.nodes.keys() - new.nodes.keys()):
                 view.former.pop(node, None)
+                view.faulty.discard(node)
+                view.slow.discard(node)
                 if beat := view.beats.pop(node, None):
                     self._replaced[node] = (beat.incarnation, beat.run)
                 self._detector.forget(node)

@@ -30,17 +30,19 @@ from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import (
     Members,
     Roles,
+    Seals,
     awaits_shards,
     better_placed,
     drop_surplus_learners,
     during_hand_over,
+    expected_seals,
     fittest,
     grow,
-    has_caught_up,
     lagging,
     log_end,
     member_of,
     move_replica,
+    nodes_of,
     reconfigured,
     shrink,
     spares_beside,
@@ -72,7 +74,8 @@ def next_groups(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> d
         if wanted is not None:
             if last := group.served:
                 replicas = {*last.members, *group.learners}
-                assert {*wanted.members} <= replicas, "R8: a new replica starts as a learner"
+                new = {*wanted.members} - replicas
+                assert all(view.report(id, member) for member in new), "R8: a new replica starts as a learner"
             last_epoch += 1
             groups[id] = reconfigured(group, wanted, last_epoch, nonce())
     return groups
@@ -87,8 +90,12 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     is_requested = group.id in view.requests.failovers
     if is_requested or _primary_is_lost(group, view) or _should_step_down(group, map, view):
         return _take_over(group, map, view)
+    if roles := _around_faulty_disks(group, map, view):
+        return roles
     everyone = (*group.members, *group.learners)
-    is_lagging = any(needs_snapshot(group, m, view) for m in group.members)
+    is_lagging = any(
+        needs_snapshot(group, m, view) or _has_amnesia_in_epoch(group, m, map, view) for m in group.members
+    )
     if is_lagging or any(view.is_missing(m) for m in everyone):
         return _without_lost_members(group, map, view)
     if not all([view.is_up(m) for m in everyone]):
@@ -119,8 +126,8 @@ def _primary_is_lost(group: Group, view: ClusterView) -> bool:
     return report.epoch > group.epoch or (same and report.status in ("restarted", "promised"))
 
 
-def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
-    """Keep the members that are up, and make the one with the newest reported log primary.
+def _take_over(group: Group, map: ShardMap, view: ClusterView, among: Members = ()) -> Roles | None:
+    """Keep the members that are up, and make the one with the newest reported log primary: one of `among`, if given.
 
     The reports may be stale. That is safe, because the new primary fetches the newest sealed log before it opens.
     """
@@ -134,7 +141,8 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         present = others  # the replaced primary leaves, unless the floor needs it
     if not _can_be_sealed(group, present, map, view):
         return None
-    candidates = others if group.id in view.attempts.log_gaps else fittest(others, map, view, lagging(group, view))
+    has_gap = group.id in view.attempts.log_gaps
+    candidates = others if has_gap else fittest(among or others, map, view, lagging(group, view))
     if not (view.settings.auto_failover or is_requested):
         candidates = [m for m in present if m.node == group.primary]
     if not candidates:
@@ -151,22 +159,37 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
 def _keeping_floor(group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the roles with these remaining members, or None if the group has to wait for the lost ones (R13).
 
+    If too few can write, former members and learners that have a log fill up the majority at once. That is safe: they
+    acknowledge the opening entry only when they have all entries before it.
+
     A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
     disk depends on that disk. So it shrinks below the floor only after a wait, and only if other nodes can refill it.
     """
-    if group.served and not group.served.is_seal_quorum(members) and _unheard(map, view):
-        return None  # with so few members `Attempt.is_sealed` accepts the old primary alone: see `_can_be_sealed`
     learners = tuple(m for m in group.learners if not view.is_missing(m))
     needed = _members_to_keep(group, map)
-    if len(members) >= needed:
-        return Roles(members, primary, learners)
-    ready = tuple(m for m in learners if has_caught_up(group, m, view) and m.node not in view.full)
-    if len(members) + len(ready) >= needed:
-        return Roles((*members, *ready), primary, tuple(m for m in learners if m not in ready))
+    others = _other_replicas(group, members, map, view)
+    # The floor takes any disk. A replica that stands in for a slow member has to be better than that.
+    for_slow = min(write_quorum(len(members), group) - len(_sound(members, view)), len(_sound(others, view)))
+    recalled = others[: max(needed - len(members), min(for_slow, group.factor - len(members)), 0)]
+    if len(members) + len(recalled) >= needed:
+        return Roles((*members, *recalled), primary, tuple(m for m in learners if m not in recalled))
     spares = spares_beside({m.node for m in members} | _unheard(map, view), map, view)
     can_refill = len(members) + len(spares) >= needed
     has_waited = group.id in view.work.delays.sustained("below floor")
     return Roles(members, primary, learners) if can_refill and has_waited else None
+
+
+def _other_replicas(group: Group, members: Members, map: ShardMap, view: ClusterView) -> Members:
+    """Return the replicas beside these members that may be able to catch up from the log, the best first."""
+    others = [member_of(map, id) for id, node in sorted(map.nodes.items()) if node.state is not NodeState.DRAINED]
+    unfit = {m.node for m in (*members, *(group.served or group).members)} | view.full
+    ends = {
+        m: report.last
+        for m in others
+        if m.node not in unfit and view.is_up(m) and not needs_snapshot(group, m, view)
+        if (report := view.report(group.id, m)) and report.epoch >= group.begun and report.last[1]
+    }
+    return tuple(sorted(ends, key=lambda m: (m.node not in view.slow, ends[m]), reverse=True))
 
 
 def _members_to_keep(group: Group, map: ShardMap) -> int:
@@ -196,10 +219,19 @@ def _can_be_sealed(group: Group, present: Members, map: ShardMap, view: ClusterV
     alone is enough too, because nothing commits without its disk (R3). But if the map store has lost recent changes,
     that primary may have been replaced without knowing it (R10). So every live node must report its map version first.
     """
-    last = group.served
-    if last is None or last.is_seal_quorum(present):
-        return True
-    return last.primary in {m.node for m in present} and not _unheard(map, view)
+    seals = expected_seals(group, present, view)
+    return seals.are_quorum or (seals.have_primary and not _unheard(map, view))
+
+
+def is_primary_enough(group: Group, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether the old primary's seal alone is needed and is safe: see `_can_be_sealed`."""
+    others = expected_seals(group, _sound(group.served.members, view) if group.served else (), view)
+    return not (others.are_quorum or _unheard(map, view) or view.is_behind(map))
+
+
+def _sound(members: Members, view: ClusterView) -> Members:
+    """Return the members that are up, and whose disks write in time."""
+    return tuple(m for m in members if view.is_up(m) and m.node not in view.slow and m.node not in view.full)
 
 
 # ---- seal the old epoch, open the new one ----
@@ -212,8 +244,9 @@ class Attempt:
     group: Group
     started_ns: int
     retry_ns: int
-    sealed: dict[Member, tuple[int, int]] = field(default_factory=dict)
-    """Member of the last active configuration -> (epoch, seq) of the end of its log."""
+    seals: Seals = field(init=False)
+    is_primary_enough: bool = False
+    """Whether the seal of the old primary suffices."""
     lease_ends_ns: int = 0
     """The latest end of the read leases that the seal quorum has granted."""
     awaits_lease: bool = False
@@ -221,6 +254,9 @@ class Attempt:
     opened: bool = False
     sealed_ns: int = 0
     opened_ns: int = 0
+
+    def __post_init__(self) -> None:
+        self.seals = Seals(self.group)
 
     @property
     def id(self) -> tuple[int, str]:
@@ -234,7 +270,7 @@ class Attempt:
             return
         if not self.is_sealed:  # one quorum is enough, so later replies do not prolong the wait
             self.lease_ends_ns = max(self.lease_ends_ns, now_ns + reply.lease_rest_ms * MILLISECOND_NS)
-        self.sealed[member] = reply.last
+        self.seals.add(member, reply.last, reply.doubt)
 
     @property
     def is_sealed(self) -> bool:
@@ -242,15 +278,9 @@ class Attempt:
 
         That takes promises that intersect every majority: the old primary then finds no majority that still
         acknowledges its entries, even if it is alive and knows nothing of the failover. The old primary's promise alone
-        counts only if the attempt has too few members for that. It then began after all live nodes had reported their
-        maps; see `_can_be_sealed` and `_keeping_floor`.
+        counts only if too few members are left for that.
         """
-        last = self.group.last_active
-        if last is None or last.is_seal_quorum(self.sealed):
-            return True
-        if last.is_seal_quorum(self.group.members):
-            return False  # enough old members are in the attempt, so wait for their promises
-        return last.primary in {member.node for member in self.sealed}
+        return self.seals.are_quorum or (self.is_primary_enough and self.seals.have_primary)
 
     @property
     def open_from_ns(self) -> int:
@@ -261,9 +291,7 @@ class Attempt:
         """
         group, last = self.group, self.group.last_active
         is_primary_known = last is not None and not group.attempts and group.recovered <= last.epoch
-        if last and is_primary_known and last.primary in {member.node for member in self.sealed}:
-            return 0
-        return self.lease_ends_ns
+        return 0 if is_primary_known and self.seals.have_primary else self.lease_ends_ns
 
     def newest_log(self, primary: Member) -> tuple[Member, Position]:
         """Return the holder and the end of the sealed log with the greatest (epoch, seq). Prefer the new primary.
@@ -271,7 +299,7 @@ class Attempt:
         That log has every committed entry. A majority had each of them, and the sealed members include one of every
         majority. A log that ends in a later epoch has it too, because that epoch began with a log chosen like this.
         """
-        sealed = self.sealed or {primary: (0, 0)}
+        sealed = self.seals.ends or {primary: (0, 0)}
         source = max(sealed, key=lambda member: (sealed[member], member == primary))
         return source, sealed[source]
 
@@ -319,10 +347,12 @@ class Failovers:
         context, clocks = self._context, self._view.clocks
         for attempt in attempts:
             group = attempt.group
+            if context.map is not None and not attempt.is_sealed:
+                attempt.is_primary_enough = is_primary_enough(group, context.map, self._view)
             if not attempt.is_sealed:
                 assert group.last_active is not None, "R10: a seal names the last active configuration"
                 for member in group.last_active.members:
-                    if member not in attempt.sealed:
+                    if member not in attempt.seals.ends:
                         context.calls.ask(
                             member.node, Seal(group, member.incarnation), bind(self._on_reply, attempt, member)
                         )
@@ -384,7 +414,7 @@ class Failovers:
         elif reply.log_gap == attempt.id:
             # The newest log begins after the end of the primary's, so its holder must become primary.
             view.attempts.log_gaps.add(group.id)
-            for member, last in attempt.sealed.items():  # seals are more recent than heartbeats
+            for member, last in attempt.seals.ends.items():  # seals are more recent than heartbeats
                 if report := view.report(group.id, member):
                     report.last = last
         else:
@@ -446,9 +476,10 @@ def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """
     primary = group.member(group.primary)
     present = [m for m in group.members if view.is_up(m) and (m == primary or not needs_snapshot(group, m, view))]
+    voters = [m for m in present if not _has_amnesia_in_epoch(group, m, map, view)]
     driven = view.attempts.driven.get(group.id) == (group.epoch, group.nonce)
-    if driven and primary in present and len(present) >= group.quorum:
-        return None
+    if driven and primary in present and len(voters) >= group.quorum:
+        return _around_faulty_disks(group, map, view)
     if group.served is not None:
         return _take_over(group, map, view)
     roles = _initial_roles(group, map, view)
@@ -497,6 +528,32 @@ def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
     return bool(proven) and (is_unfit or len(_able_to_commit(group.members, group, map, view)) < len(group.members))
 
 
+def _around_faulty_disks(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Return roles in which no write waits for a disk that hangs or is slow, if writes now do.
+
+    A faulty disk leaves no group, because all disks may be slow. Its primary moves only to a member that has proven
+    clearly faster, and only if the sound members can be sealed and can commit.
+    """
+
+    def is_held_up(members: Members, primary: str) -> bool:
+        return primary in view.faulty or len(_sound(members, view)) < write_quorum(len(members), group)
+
+    last = group.served
+    if last is None or view.faulty.isdisjoint(nodes_of(group)) or not is_held_up(group.members, group.primary):
+        return None
+    sound = _sound(last.members, view)
+    if group.primary in view.faulty:
+        candidates = tuple(m for m in sound if group.primary in view.beats[m.node].faster_than)
+    else:
+        candidates = tuple(m for m in sound if m.node == group.primary)
+    if not candidates or not _can_be_sealed(group, sound, map, view):
+        return None
+    roles = _take_over(group, map, view, candidates)
+    if roles is None or is_held_up(roles.members, roles.primary):
+        return None
+    return roles if all(m in roles.members for m in group.members if view.is_up(m)) else None
+
+
 def _able_to_commit(members: Members, group: Group, map: ShardMap, view: ClusterView) -> Members:
     """Drop the members with full disks if the others would be fewer than W."""
     writing = tuple(m for m in members if m.node not in view.full)
@@ -507,6 +564,12 @@ def needs_snapshot(group: Group, member: Member, view: ClusterView) -> bool:
     """Return whether a member can catch up only from a snapshot, which only a learner may load (R8)."""
     report = view.report(group.id, member)
     return report is not None and report.status == "needs_snapshot"
+
+
+def _has_amnesia_in_epoch(group: Group, member: Member, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether a member has amnesia, which only a later epoch can end (R15)."""
+    amnesia = view.amnesia(group.id, member)
+    return amnesia is not None and group.epoch <= amnesia.epoch <= map.last_epoch
 
 
 # ---- heartbeats that the choice of roles waits for ----
@@ -521,12 +584,16 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
     for group in map.groups.values():
         last = group.served
         past = last.members if last else ()
-        if last and not last.is_seal_quorum([m for m in past if view.is_up(m)]):
+        if not expected_seals(group, _sound(past, view), view).are_quorum:
             nodes |= unheard
         if group.state is not GroupState.ACTIVE:
             nodes |= {m.node for m in past if not (view.is_up(m) or view.is_missing(m))}
+            nodes |= {m.node for m in group.members if last and m not in past}  # it may find that it needs a snapshot
             continue
         nodes |= _awaited(group, view)
+        if view.down and len(group.members) < group.factor:
+            # Few disks have each write now, so their witness should be current (R16).
+            nodes |= {m.node for m in group.members if view.is_up(m)}
         if better := better_placed(group, map, view):
             nodes |= {group.primary, *(m.node for m in better)}
         if group.move is not None and group.move[1] in map.nodes:

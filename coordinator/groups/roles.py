@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import count
 
 from msgspec import UNSET
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.codec import Position
 from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages.heartbeat import ReplicaReport
 from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, Shard, ShardMap, majority
@@ -73,11 +74,58 @@ def with_write_quorums(old: ShardMap, new: ShardMap) -> ShardMap:
 
 
 def is_stopped(group: Group, view: ClusterView) -> bool:
-    """Return whether the group has lost too many members to continue without an operator."""
+    """Return whether the group has lost too many members, or they too many writes, to continue without an operator."""
     last = group.served
     if last is None:
         return False
-    return not last.can_be_sealed_by([m for m in last.members if not view.is_missing(m)])
+    seals = expected_seals(group, [m for m in last.members if not view.is_missing(m)], view)
+    return not (seals.are_quorum or seals.have_primary)
+
+
+@dataclass(slots=True)
+class Seals:
+    """The seals of members of a group's last active configuration, and what they prove."""
+
+    group: Group
+    ends: dict[Member, Position] = field(default_factory=dict)
+    """Member -> the end of its log."""
+    doubts: dict[Member, Position] = field(default_factory=dict)
+    """Member with amnesia -> the furthest position that its log is known to have had."""
+
+    def add(self, member: Member, end: Position, doubt: Position | None) -> None:
+        self.ends[member] = end
+        # In a forced recovery an operator has given up what is forgotten.
+        if doubt is not None and self.group.recovered <= self.group.served_epoch:
+            self.doubts[member] = doubt
+
+    @property
+    def are_quorum(self) -> bool:
+        """Whether the seals intersect every majority, so that the newest of these logs has every committed entry.
+
+        A member with amnesia may have been the only one of them with an entry. If too few others are left, it counts
+        when all members are sealed, and one of their logs has all that a witness knows of. That never holds for a
+        single member (R15).
+        """
+        last = self.group.served
+        if last is None or last.is_seal_quorum(self.ends.keys() - self.doubts.keys()):
+            return True
+        is_everyone = len(last.members) > 1 and self.ends.keys() >= {*last.members}
+        return is_everyone and max(self.ends.values()) >= max(self.doubts.values())
+
+    @property
+    def have_primary(self) -> bool:
+        """Whether the primary is sealed, and remembers its log. Nothing was committed without its disk (R3)."""
+        last = self.group.served
+        return last is not None and last.primary in {m.node for m in self.ends.keys() - self.doubts.keys()}
+
+
+def expected_seals(group: Group, members: Iterable[Member], view: ClusterView) -> Seals:
+    """Return the seals that these members would give, according to their heartbeats."""
+    seals = Seals(group)
+    for member in members:
+        amnesia = view.amnesia(group.id, member)
+        seals.add(member, log_end(view.report(group.id, member)), amnesia.last if amnesia else None)
+    return seals
 
 
 def with_group(
@@ -241,7 +289,8 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
         return None
     used = {m.node for m in (*group.members, *group.learners)}
     # Adding a learner costs an epoch, so skip nodes that may have died when this epoch began.
-    spares = [m for m in spares_beside(used, map, view) if view.is_fresh(group.id, m)]
+    is_urgent = len(group.members) < floors_in(group, map)[-1]
+    spares = [m for m in spares_beside(used, map, view, is_urgent) if view.is_fresh(group.id, m)]
     spares = [m for m in spares if m in only or not only]
     with_data = [m for m in spares if log_end(view.report(group.id, m))[1] > 0]
     if awaits_restart(group, map, view):
@@ -251,6 +300,8 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
     if group.carries and (target := map.groups.get(group.carries[1])):
         spares = [m for m in spares if m in target.members] or spares
     load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
+
+    spares = [m for m in spares if m.node not in view.faulty] or spares
 
     def rank(member: Member) -> tuple[bool, int, bool, float, str]:
         return preference(map.nodes[member.node], zones, load, map, has_data=member in with_data)
@@ -279,9 +330,9 @@ def take_back(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     return None
 
 
-def spares_beside(used: set[str], map: ShardMap, view: ClusterView) -> list[Member]:
-    """Return the nodes outside `used` that could become learners."""
-    unfit = used | view.quarantined | view.full
+def spares_beside(used: set[str], map: ShardMap, view: ClusterView, is_urgent: bool = False) -> list[Member]:
+    """Return the nodes outside `used` that could become learners. A group below its floor waits for no quarantine."""
+    unfit = used | view.full | (set() if is_urgent else view.quarantined)
     up = [id for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
     return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m)]
 
@@ -348,10 +399,10 @@ def better_placed(group: Group, map: ShardMap, view: ClusterView) -> list[Member
     is_changing = group.learners or group.move or group.reconcile or group.id in map.moving
     if is_changing or group.state is not GroupState.ACTIVE:
         return []
-    writing = [m for m in group.members if m.node not in view.full]
+    writing = [m for m in group.members if m.node not in view.full | view.faulty]
     if len(writing) < group.quorum or not all(view.is_up(m) for m in group.members):
         return []  # the new epoch might not open
-    better = [m for m in group.members if rank_of(m.node, map) < rank and m.node not in view.on_probation]
+    better = [m for m in writing if rank_of(m.node, map) < rank and m.node not in view.on_probation]
     return [m for m in better if can_take(m.node, map, view) and (is_asked or not view.is_flapping(m.node))]
 
 
@@ -385,11 +436,11 @@ def lagging(group: Group, view: ClusterView) -> set[str]:
 def fittest(
     members: Sequence[Member], map: ShardMap, view: ClusterView, behind: Collection[str] = ()
 ) -> Sequence[Member]:
-    """Return the best candidates for primary: filter by disk space, a correct clock, probation, and `primary_zones`.
+    """Return the best candidates for primary: filter by a working disk, a correct clock, probation, and zone.
 
     A filter that no member passes is skipped. A good zone does not count for a node that is `behind` or flaps.
     """
-    for unfit in (view.full, view.clocks.off, view.on_probation):
+    for unfit in (view.full, view.faulty, view.clocks.off, view.on_probation):
         members = [m for m in members if m.node not in unfit] or members
     if not primary_zones(map):
         return members

@@ -65,6 +65,8 @@ class Failover:
         From the promise on, this replica acknowledges nothing to the old primary. So the report is final: every entry
         that commits with the help of this disk, even later, is in it.
         """
+        if self._node.awaits_witness:
+            return  # the coordinator asks again
         group = seal.record
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None or seal.incarnation != log.incarnation:
@@ -83,6 +85,7 @@ class Failover:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
         report = Sealed(group.id, *attempt, log.last, log.lease.rest_ms(self._node.now_ns))
+        report.doubt = self._node.doubts.get(group.id)
         self._node.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:
@@ -109,7 +112,12 @@ class Failover:
 
     def on_open(self, request: Open, reply: Reply[Opened]) -> None:
         """Catch up with the newest sealed log, then open the epoch as its primary."""
-        group = request.record
+        group, amnesia = request.record, self._node.amnesia_of(request.record.id)
+        if self._node.awaits_witness or (amnesia and not amnesia.epoch):
+            return  # the coordinator asks again
+        if amnesia and group.epoch <= amnesia.epoch:  # it may have opened this epoch before (R7)
+            reply(Refused(SUPERSEDED, promised=(amnesia.epoch, "")))
+            return
         if self._node.own not in group.members:
             reply(Refused(NO_REPLICA))
             return

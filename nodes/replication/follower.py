@@ -14,7 +14,7 @@ from itertools import takewhile
 from bus_kv.core.disk import DiscardedRead, EntryRow, Failed, LogPage
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, TAIL_BYTES_MAX
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages import replication
 from bus_kv.protocol.messages.base import Refused, Reply, bind
@@ -88,6 +88,9 @@ class Follower:
         is_new_round = message.round > self._round
         self._round = max(self._round, message.round)
 
+        if log.tail.bytes > TAIL_BYTES_MAX and self._is_disk_behind:
+            self.acknowledge()
+            return
         end = self._append(previous, bodies)
         if end is None:
             self._buffer_early(previous, bodies)
@@ -100,6 +103,12 @@ class Follower:
         log.apply_ns = (log.apply_ns or self.arrived_ns + APPLY_NS) if may_wait else 0
         if is_new_round or self._matched <= log.durable_seq:
             self.acknowledge()  # otherwise `ReplicatedLog.on_durable` acknowledges
+
+    @property
+    def _is_disk_behind(self) -> bool:
+        """Whether more entries must wait for the disk, lest a hung one fill the memory. They are fetched later."""
+        log = self._log
+        return log.tail.bytes > TAIL_BYTES_MAX and log.durable_seq < log.last[1] and log.status is Status.FOLLOWING
 
     def on_read_index(self, message: ReadIndex) -> bool:
         """Confirm that no higher epoch is promised. Return whether the end of the turn has work to do."""
@@ -176,6 +185,8 @@ class Follower:
         # The primary's commit counts only as far as the logs match. Beyond that this log may have other entries.
         if (commit_seq := min(self._primary_commit, match)) > log.commit_seq:
             log.mark_committed(commit_seq)
+        if log.group.id in log.environment.doubts:
+            return log.commit_seq > log.applied_seq  # it may have forgotten the promise of a later epoch (R15)
         self._first_ack_ns = self._first_ack_ns or now_ns
         if match >= self._primary_commit:
             self.fresh_ns = max(self.fresh_ns, self._primary_commit_ns)
@@ -220,7 +231,7 @@ class Follower:
 
     def on_fetched(self, after: Position, bodies: list[bytes]) -> Position | None:
         """Append fetched entries, then the buffered ones that follow them. The result is that of `_append`."""
-        end = self._append(after, bodies)
+        end = None if self._is_disk_behind else self._append(after, bodies)
         if end is None:
             return None
         while self._early and (early_end := self._append(*self._early[0])):

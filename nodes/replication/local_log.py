@@ -11,7 +11,7 @@ This module has the state that both roles share. log.py adds the primary's role,
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Protocol, TypeAlias
@@ -88,6 +88,8 @@ class Environment:
     """Publish a failover event of the group."""
     trace: Callable[[str, TraceContext], None] = lambda _name, _context: None
     """Start a span that ends when this turn's entries are durable."""
+    doubts: Container[str] = ()
+    """The groups in which this node has amnesia."""
 
 
 class TailEntry(Struct):
@@ -245,8 +247,8 @@ class LocalLog:
     def check_ready(self, entry: LogEntry) -> bool:
         """Return whether the state machine accepts the entry, and update `blocked_ns`. Raises MalformedRequest."""
         is_ready = self._store.is_ready_for(entry)
-        if is_ready and self.blocked_ns:
-            self.needs_snapshot = False  # the missing data has arrived after all
+        if is_ready:
+            self.needs_snapshot = False  # it catches up after all
         self.blocked_ns = 0 if is_ready else self.blocked_ns or self.now_ns
         return is_ready
 

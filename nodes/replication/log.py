@@ -88,7 +88,6 @@ class ReplicatedLog(LocalLog):
         if (epoch, nonce) != self.promised:
             self.promised = (epoch, nonce)
             self.follower.begin_epoch()
-            self.needs_snapshot = False
             self.catch_up.stop()
         self.step_down("the group is changing its configuration")
         self.status = Status.PROMISED
@@ -122,6 +121,7 @@ class ReplicatedLog(LocalLog):
         assert self.own in group.members, "R3: the primary is a member"
         self.promise(group.epoch, group.nonce)
         self.group, self.opened_epoch, self.status = group, group.epoch, Status.OPENING
+        self.needs_snapshot = False
         self._clock_offset_ms = time_ms - self.now_ns // MILLISECOND_NS
         if is_time_agreed and self.time_ms - time_ms > self.knobs.clock_skew_max_ms:
             self.time_ms = time_ms

@@ -7,6 +7,7 @@ from functools import partial
 
 from bus_kv.core.machine import Halt, Publish
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.amnesia import DurableEnd
 from bus_kv.protocol.codec import encode_json, unshaped
 from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.events import SuspectEvent
@@ -185,10 +186,13 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         map_version=node.map.map_version,
         clock_ms=config.clock(),
         trouble=node.trouble,
-        groups=[_report(replica, node.map) for replica in replicas],
+        groups=[_report(replica, node) for replica in replicas],
         cpu=cpu,
         idle_cores=idle_cores,
         disk=config.disk(),
+        disk_fault=node.disk_fault,
+        disk_wait_ms=node.disk_wait_ms,
+        faster_than=node.faster_than,
         leaving=node.is_leaving,
         cluster=node.map.cluster,
         forbidden=config.forbidden(),
@@ -201,8 +205,11 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
     )
 
 
-def _report(replica: Replica, map: ShardMap) -> ReplicaReport:
-    log, store = replica.log, replica.store
+def _report(replica: Replica, node: Context) -> ReplicaReport:
+    log, store, amnesia = replica.log, replica.store, node.amnesia_of(replica.id)
+    # Only a member is sure to keep its log until it promises another epoch (R8).
+    is_member = (log.group.epoch, log.group.nonce) == log.durable_promise and log.own in log.group.members
+    durable = DurableEnd(log.durable_promise[0], log.tail.base if is_member else (0, 0))
     status = "needs_snapshot" if log.needs_snapshot else str(log.status)
     return ReplicaReport(
         replica.id,
@@ -215,7 +222,9 @@ def _report(replica: Replica, map: ShardMap) -> ReplicaReport:
         store.operations,
         log.clock_ms if log.is_active else 0,
         replica.copied,
-        replica.shard_sizes.report(map) if log.is_active else None,
+        replica.shard_sizes.report(node.map) if log.is_active else None,
+        None if node.awaits_witness or amnesia else durable,
+        amnesia,
     )
 
 

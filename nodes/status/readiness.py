@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bus_kv.protocol.floor import floors_in
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
+from bus_kv.protocol.status import AMNESIA_TROUBLE
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import Beats
 
@@ -18,8 +20,8 @@ def why_not_ready(id: str, map: ShardMap, beats: Beats, store_trouble: str) -> l
         return ["it is stopping"]
     if store_trouble:
         return [store_trouble]  # the map may be outdated
-    if own.trouble:
-        return [f"it {own.trouble}"]
+    if own.trouble or own.disk_fault:
+        return [f"it {own.trouble or own.disk_fault}"]
     if known is None or known.state is NodeState.DOWN or known.incarnation != own.incarnation:
         return ["no coordinator has registered it yet"]
     if not map.keyspaces:
@@ -47,6 +49,7 @@ def _waits_for(own: Member, group: Group, map: ShardMap, beats: Beats) -> str:
         report is None
         or report.status not in (Status.ACTIVE, Status.FOLLOWING)
         or report.last[0] != group.epoch
+        or report.amnesia
         or primary.commit_seq - report.last[1] > LAG_OPERATIONS_MAX
     ):
         return "is ahead of this node's replica"
@@ -63,8 +66,16 @@ def _is_stopped(group: Group, map: ShardMap, beats: Beats) -> bool:
 
     def is_left(member: Member) -> bool:
         if member.node in beats:
-            return beats[member.node].incarnation == member.incarnation
+            report = beats[member.node].report(group.id)
+            return beats[member.node].incarnation == member.incarnation and not (report and report.amnesia)
         # A busy node can miss a roll call, so the coordinator has to agree that it is lost.
         return member.node in map.nodes and map.nodes[member.node].state is NodeState.UP
 
     return not last.can_be_sealed_by([member for member in last.members if is_left(member)])
+
+
+def amnesia_trouble(beat: Heartbeat, map: ShardMap) -> str:
+    """Name the groups that cannot count on a member because of its amnesia, or return ""."""
+    own, doubted = Member(beat.node, beat.incarnation), [map.groups.get(r.id) for r in beat.groups if r.amnesia]
+    ids = [group.id for group in doubted if group and own in (group.served or group).members]
+    return f"{AMNESIA_TROUBLE} of {', '.join(ids[:10])}, so it has no vote until it has caught up" if ids else ""

@@ -11,10 +11,20 @@ from bus_kv.protocol import status
 from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.public_map import ShardStatus
-from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, ShardState, majority, settings_of
+from bus_kv.protocol.shard_map import (
+    Group,
+    GroupState,
+    Member,
+    Node,
+    NodeState,
+    ShardMap,
+    ShardState,
+    majority,
+    settings_of,
+)
 from nodes.context import Context
 from nodes.status.heartbeats import Beats, heartbeat_of
-from nodes.status.readiness import why_not_ready
+from nodes.status.readiness import amnesia_trouble, why_not_ready
 
 HOT_FACTOR = 2
 """A shard is hot if its load exceeds the average by this factor."""
@@ -77,7 +87,7 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
     reasons = []
     for id, known in sorted(node.map.nodes.items()):
         beat = beats.get(id)
-        troubles = _troubles(known, beat or node.peers.get(id))
+        troubles = _troubles(known, beat or node.peers.get(id), node.map)
         if beat is None and known.state is not NodeState.DOWN:
             troubles.append("does not answer")
         elif beat is not None and beat.incarnation != known.incarnation:
@@ -86,14 +96,16 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
     return reasons
 
 
-def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
+def _troubles(known: Node, beat: Heartbeat | None, map: ShardMap) -> list[str]:
     """Return a node's problems according to the map and its last heartbeat."""
-    trouble, forbidden, strains = (beat.trouble, beat.forbidden, beat.strains) if beat else ("", "", [])
     if known.state is NodeState.DOWN:
-        trouble, forbidden, strains = f"is {known.state}", "", []
-    if forbidden:
-        forbidden = f"{status.FORBIDDEN_TROUBLE} to {forbidden}, so requests may get no reply"
-    return [text for text in (trouble, forbidden, *strains, clock_trouble(known)) if text]
+        texts = [f"is {known.state}"]
+    elif beat is None:
+        texts = []
+    else:
+        forbidden = beat.forbidden and f"{status.FORBIDDEN_TROUBLE} to {beat.forbidden}, so requests may get no reply"
+        texts = [beat.trouble, beat.disk_fault, amnesia_trouble(beat, map), forbidden, *beat.strains]
+    return [text for text in (*texts, clock_trouble(known)) if text]
 
 
 def clock_trouble(node: Node) -> str:
@@ -217,7 +229,7 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
     return status.NodeStats(
         id=id,
         state=known.state.value,
-        trouble="; ".join(_troubles(known, beat)) or None,
+        trouble="; ".join(_troubles(known, beat, node.map)) or None,
         zone=known.zone,
         version=beat.version if beat else None,
         replicas=replicas,

@@ -5,6 +5,9 @@
 
 If the disk is full, the thread retries until there is space. Any other disk error is fatal, because the contents of
 the file are unknown after a failed fsync.
+
+SQLite ends its WAL silently at a bad byte. So each commit is noted in another file (note.py). A log that ends before
+its note, or whose WAL shows damage, opens with `doubts`.
 """
 
 from __future__ import annotations
@@ -30,10 +33,12 @@ from bus_kv.core import disk
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
 from bus_kv.core.machine import AppendCompleted, AppendStalled, Event
+from bus_kv.protocol.amnesia import AMNESIA_FORMAT, NO_END, Doubts, DurableEnd, doubts_about
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.files import sync_directory
+from nodes.storage.note import LogNote, NoteWriter, read_note
 
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
@@ -92,11 +97,18 @@ class NodeLog:
 
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
+        self._format = FORMAT_OLDEST
+        self.doubts: Doubts = {}
+        """The groups with amnesia, as of the opening (R15)."""
+        self._note: LogNote
+        self._note_writer: NoteWriter | None = None
         self._lock = _lock(directory)
         try:
             with _disk_errors(self.path):
                 self._db = self._open()
+                is_wal_damaged = self._recover_wal()
                 self.incarnation = self._identify(node)
+                self._check_end(is_wal_damaged)
         except DiskError:
             os.close(self._lock)
             raise
@@ -152,6 +164,7 @@ class NodeLog:
             try:
                 self._commit(appends)
                 self.commits.add(perf_counter_ns() - began_ns)
+                self._write_note()
                 return
             except sqlite3.Error as error:
                 if self._db.in_transaction:
@@ -168,13 +181,26 @@ class NodeLog:
         """Write the appends in one transaction. SQLite fsyncs before the commit returns (synchronous = FULL)."""
         rows = [row for append in appends for row in append.entries]
         entries = [row for row in rows if isinstance(row, EntryRow)]
-        has_metadata = any(a.replicas or a.map or a.deleted or a.set_aside for a in appends)
+        has_metadata = any(a.replicas or a.map or a.deleted or a.set_aside or a.doubts is not None for a in appends)
         if has_metadata or len(entries) < len(rows) or len(rows) > ONE_STATEMENT_ENTRIES_MAX:
             self._commit_statements(appends, rows)
-        elif entries:  # the usual case; an empty append only waits for the earlier ones
+        elif entries:  # the usual case
             values = ",".join(["(?,?,?,?,?)"] * len(entries))
             columns = chain(*map(_entry_columns, entries))
             self._db.execute(f"INSERT INTO entries VALUES {values}", [*columns])
+            ends = self._note.ends
+            for row in entries:
+                ends[row.group] = DurableEnd(ends.get(row.group, NO_END).promised, (row.epoch, row.last))
+        elif any(append.is_probe for append in appends):  # any other empty append only waits for the earlier ones
+            self._put_meta("probe", secrets.token_hex(4))  # SQLite would not write an unchanged row
+
+    def _write_note(self) -> None:
+        """Note the last commit, before anything is acknowledged for it."""
+        if self._note_writer:
+            self._note_writer.write(self._note)
+        elif self._format >= AMNESIA_FORMAT:  # the previous release would not keep the note current
+            with suppress(OSError):
+                self._note_writer = NoteWriter(self.path.parent, self._note)
 
     def _commit_statements(self, appends: list[Append], rows: list[EntryRow | Truncation]) -> None:
         """Commit the general case: entries and truncations in order, then promises, removals and the map."""
@@ -196,9 +222,27 @@ class NodeLog:
         for append in appends:
             if append.map:
                 self._put_map(append.map)
+            if append.doubts is not None:
+                self._put_meta("doubts", json.dumps(append.doubts))
+        self._put_meta("generation", str(self._note.generation + 1))
+        ends = self._read_ends()
         self._db.execute("COMMIT")
-        for (group,) in (*deleted, *aside):
+        self._note.generation, self._note.ends = self._note.generation + 1, ends
+        self._format = max([self._format, *[append.map["format"] for append in appends if append.map]])
+        emptied = [(row.group,) for row in rows if isinstance(row, Truncation) and not row.keep]
+        for (group,) in (*deleted, *aside, *emptied):
             self._trims.pop(group, None)
+
+    def _put_meta(self, name: str, value: str) -> None:
+        self._db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, value))
+
+    def _read_ends(self) -> dict[str, DurableEnd]:
+        rows = self._db.execute(
+            "SELECT r.group_id, promised_epoch, coalesce(epoch, 0), coalesce(last, 0) FROM replicas AS r "
+            "LEFT JOIN entries AS e ON e.group_id = r.group_id "
+            "AND last = (SELECT max(last) FROM entries WHERE group_id = r.group_id)"
+        )
+        return {group: DurableEnd(promised, (epoch, last)) for group, promised, epoch, last in rows}
 
     def _truncate(self, truncations: Iterable[Truncation]) -> None:
         for truncation in truncations:
@@ -223,7 +267,7 @@ class NodeLog:
         records = [(id, json.dumps(record)) for id, record in shards.items() if record is not None]
         self._db.executemany("DELETE FROM map_shards WHERE shard = ?", gone)
         self._db.executemany("INSERT OR REPLACE INTO map_shards VALUES (?, ?)", records)
-        self._db.execute("INSERT OR REPLACE INTO meta VALUES ('map', ?)", (json.dumps(head),))
+        self._put_meta("map", json.dumps(head))
         (format,) = self._db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
         if change["format"] > int(format):  # the format of a directory never falls (V2)
             names = stamp(change["format"]).items()
@@ -312,6 +356,8 @@ class NodeLog:
             self._thread.join(deadline_s)
         if not self._thread.is_alive():
             self._db.close()
+            if self._note_writer:
+                self._note_writer.close()
             os.close(self._lock)
 
     # ---- opening and recovery, before `start`; errors are raised as DiskError ----
@@ -325,10 +371,37 @@ class NodeLog:
         db.execute("PRAGMA cache_size = -8192")
         # Some distributions build SQLite to overwrite deleted pages, which doubles the writes.
         db.execute("PRAGMA secure_delete = OFF")
-        _, valid_frames, _ = db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        if _lost_commits(self.path.with_name(f"{LOG_NAME}-wal"), valid_frames) > 1:
-            raise _damaged(self.path, "its write-ahead log has a bad frame before complete commits")
         return db
+
+    def _recover_wal(self) -> bool:
+        """Make all that SQLite has recovered durable. Return whether it has dropped a damaged part of the WAL."""
+        _, valid_frames, _ = self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        try:
+            return _is_wal_damaged(self.path.with_name(f"{LOG_NAME}-wal"), valid_frames)
+        except OSError as error:
+            raise DiskError(f"the log {self.path} cannot be read: {error.strerror}") from None
+
+    def _check_end(self, is_wal_damaged: bool) -> None:
+        """Compare the log with its note, and record any doubt before a write or a new note deletes the evidence."""
+        meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
+        noted = read_note(self.path.parent)
+        try:
+            self.doubts = {group: (epoch, seq) for group, (epoch, seq) in json.loads(meta.get("doubts", "{}")).items()}
+            found = self._note = LogNote(self.incarnation, int(meta.get("generation", 0)), self._read_ends())
+        except (ValueError, TypeError, AttributeError) as error:
+            raise _damaged(self.path, repr(error)) from None
+        group, after = "", "SELECT min(group_id) FROM entries WHERE group_id > ?"
+        while (group := self._db.execute(after, (group,)).fetchone()[0]) is not None:
+            if group not in found.ends:
+                raise _damaged(self.path, f"it has entries of group {group}, but not its promise")
+        if is_wal_damaged or (noted and noted.is_beyond(found)):
+            if self._db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
+                raise _damaged(self.path, "it has lost its end, and has a bad page")
+            self.doubts = doubts_about(found.ends, noted.ends if noted else {}, self.doubts)
+            self._put_meta("doubts", json.dumps(self.doubts))
+        if self.doubts and self._format < AMNESIA_FORMAT and not noted:
+            raise _damaged(self.path, "its write-ahead log has lost commits")
+        self._write_note()
 
     def _identify(self, node: str) -> str:
         """Initialize a new log, or check the format and owner of an existing one. Return its incarnation."""
@@ -366,13 +439,14 @@ class NodeLog:
             check_format(what, int(found), meta.get("format_release"))
         except UnusableFormat as error:
             raise DiskError(str(error)) from None
+        self._format = int(found)
 
     def next_run(self, now_ms: int) -> int:
         """Return the number of this run of the process: the current time, but greater than any earlier number."""
         with _disk_errors(self.path):
             row = self._db.execute("SELECT value FROM meta WHERE name = 'run'").fetchone()
             run = max(now_ms, int(row[0]) + 1 if row else 0)
-            self._db.execute("INSERT OR REPLACE INTO meta VALUES ('run', ?)", [str(run)])
+            self._put_meta("run", str(run))
         return run
 
     def map(self) -> dict[str, Any] | None:
@@ -445,27 +519,32 @@ def _checksum(*columns: str | int | bytes) -> int:
     return checksum
 
 
-def _lost_commits(path: Path, valid_frames: int) -> int:
-    """Count the commits in SQLite's WAL that follow its last valid frame.
+def _is_wal_damaged(path: Path, valid_frames: int) -> bool:
+    """Return whether SQLite's WAL has more behind its valid part than a power loss can leave. Raises OSError.
 
-    SQLite silently ends the WAL at the first bad checksum. At most one commit can follow a torn write. More commits
-    mean damage in the middle, which would lose acknowledged entries. Format:
+    The header is synced before the first frame, and at most one commit can follow a torn write. Format:
     https://www.sqlite.org/fileformat2.html.
     """
     if not path.exists():
-        return 0
+        return False
     with path.open("rb") as wal:
         header = wal.read(_WAL_HEADER.size)
         if len(header) < _WAL_HEADER.size:
-            return 0
-        _, _, page_bytes, _, salts, _ = _WAL_HEADER.unpack(header)
+            return False
+        magic, _, page_bytes, _, salts, checksums = _WAL_HEADER.unpack(header)
+        low = high = 0
+        for one, other in struct.iter_unpack(">II" if magic & 1 else "<II", header[:-8]):
+            low = (low + one + high) & 0xFFFFFFFF
+            high = (high + other + low) & 0xFFFFFFFF
+        if not magic or struct.pack(">II", low, high) != checksums:
+            return any(wal.read(1 << 16))
         frame_bytes = _WAL_FRAME.size + page_bytes
         wal.seek(max(valid_frames, 0) * frame_bytes, 1)
         commits = 0
         while len(frame := wal.read(frame_bytes)) == frame_bytes:
             _, pages, frame_salts, _ = _WAL_FRAME.unpack(frame[: _WAL_FRAME.size])
             commits += bool(pages) and frame_salts == salts
-    return commits
+    return commits > 1
 
 
 def _lock(directory: Path) -> int:

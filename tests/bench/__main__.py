@@ -33,6 +33,7 @@ from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.backup_sql import measure_backup_sql
 from tests.bench.compression import measure_compression
+from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.move import measure_copy, measure_moves
@@ -68,6 +69,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "backup-sql": (measure_backup_sql, _PUT),
     "size": (measure_size, _PUT),
     "failover": (measure_failovers, _PUT),
+    "disks": (measure_disks, _PUT),
     "compression": (measure_compression, _PUT),
     "regions": (measure_regions, _PUT),
 }
@@ -121,6 +123,8 @@ async def experiment(
       and the time from kill -9 until the node answers again.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
       an acknowledgement, and the share of the later puts that get one.
+    - disks (Linux, FUSE): the longest pause of eight Python callers when the primary's disk hangs or takes 2 s per
+      fsync, and when the primary is killed just as a backup returns. The last counts from the backup's connection.
     - compression (Linux, ss): three nodes, each on its own NATS server, with s2_fast on the routes and without. It
       shows the bytes and the CPU time for a put of JSON or of random bytes, and for the copy of a key to a new replica.
     - regions: the files of deploy/regions, with round trips of 30, 60 and 80 ms. It shows the latencies in each region,

@@ -31,7 +31,7 @@ KEYS = ("a", "z")
 """One key in the home group, and one in the other group."""
 TWO_GROUPS = (Layout("default", [b"m"], ["g1", "g2"]),)
 VICTIMS = ("home", "participant", "executor", "coordinator", "client")
-NOISE = ("heartbeat", "leader =", "event.", ": beat", "here I am")
+NOISE = ("heartbeat", "leader =", "ends =", "event.", ": beat", "here I am")
 """Words that mark trace lines as unrelated to the transaction."""
 
 

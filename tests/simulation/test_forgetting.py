@@ -20,6 +20,7 @@ from coordinator.view import ClusterView, MapMemory, OperatorRequests
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from tests.simulation.planted import replication as planted
+from tests.simulation.planted.disks import the_stored_ends_are_ignored
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.traces import Story
@@ -187,6 +188,7 @@ def test_a_node_whose_disk_is_lost_does_not_count_as_the_member_that_it_was() ->
 
 def test_a_wiped_node_that_keeps_its_incarnation_loses_what_was_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
     planted.wiped_node_keeps_its_incarnation(monkeypatch)
+    the_stored_ends_are_ignored(monkeypatch)  # they would guard it too
     with pytest.raises(Violation, match="R3"):
         lose_two_of_three()
 

@@ -4,7 +4,7 @@ import queue
 from pathlib import Path
 from typing import Any
 
-from bus_kv.core.disk import Append, EntryRow
+from bus_kv.core.disk import Append, EntryRow, ReplicaRow
 from bus_kv.core.machine import AppendCompleted
 from nodes.storage.log import NodeLog
 from tests.support.command import DEADLINE_S
@@ -19,7 +19,9 @@ class Log:
         self.log.start(self.events.put, self.events.put)
 
     def append(self, ticket: int, *entries: EntryRow) -> None:
-        self.log.append(Append(ticket, [*entries], []))
+        """The first entry of a group creates its replica."""
+        replicas = [ReplicaRow(row.group, 1, "", 0, {}) for row in entries if row.last == 1]
+        self.log.append(Append(ticket, [*entries], replicas))
 
     def until_completed(self, ticket: int) -> None:
         while self.events.get(timeout=DEADLINE_S) != AppendCompleted(ticket):

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.amnesia import Amnesia, DurableEnd
 from bus_kv.protocol.codec import Count, Id, Position, Text, TimeMs, Weight, decode_body, encode_cbor, shaped
 from bus_kv.protocol.format import FORMATS, Formats
 
@@ -45,6 +46,10 @@ class ReplicaReport:
     shards: dict[Id, tuple[Count, Count, Count]] | None = None
     """The primary's estimates of (keys, bytes, operations) per shard, omitting all-zero shards. None on other
     replicas, and until the primary has recounted after a change of bounds."""
+    durable: DurableEnd | None = None
+    """The promise and the committed position on this disk. As a pair they never fall (R16). None if the replica has
+    amnesia, or the node has not checked that yet."""
+    amnesia: Amnesia | None = None
 
 
 @dataclass(slots=True)
@@ -88,6 +93,12 @@ class Heartbeat:
     """Problems that an operator has to mend, such as a lack of memory. Unlike `trouble`, they change no role."""
     disk: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Fraction that the node's data fills of the space that it could use. That excludes other files."""
+    disk_fault: str = ""
+    """Says that the disk hangs, is slow or cannot be read. Unlike `trouble`, it refuses no write."""
+    disk_wait_ms: Count = 0
+    """The longest wait of a write while the disk counts as slow, or 0."""
+    faster_than: list[Id] = field(default_factory=list)
+    """The nodes with a `disk_fault` whose disks this one has just beaten clearly."""
     _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)
 
     def report(self, group: str) -> ReplicaReport | None:

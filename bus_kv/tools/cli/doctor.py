@@ -24,7 +24,16 @@ from bus_kv.protocol.admin_replies import (
 )
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
-from bus_kv.protocol.status import FORBIDDEN_TROUBLE, PAYLOAD_REASON, SUBSCRIPTIONS_WARNING, ClusterStats, Health
+from bus_kv.protocol.status import (
+    AMNESIA_TROUBLE,
+    FORBIDDEN_TROUBLE,
+    PAYLOAD_REASON,
+    SLOW_DISK,
+    SUBSCRIPTIONS_WARNING,
+    UNREADABLE_DISK,
+    ClusterStats,
+    Health,
+)
 from bus_kv.runtime.clock import time_text
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli import zone_checks
@@ -43,6 +52,12 @@ _RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --
 _REACH_FLOOR = (
     "start the missing nodes, or add one; to accept fewer copies: bus-kv config set min_copies 1 --keyspace NAME"
 )
+_NODE_ADVICE = {
+    FORBIDDEN_TROUBLE: "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow",
+    SLOW_DISK: "check the slow disk and the kernel's log",
+    UNREADABLE_DISK: "check the unreadable disk and the kernel's log, then restart its node or replace the disk",
+    AMNESIA_TROUBLE: "start all stopped nodes, because they may have the forgotten writes",
+}
 _QUESTION = (
     "Restore the newest shard map stored on the nodes? Do this only if JetStream has lost the "
     "map, and start as many nodes as possible first."
@@ -139,9 +154,8 @@ def _nodes(stats: ClusterStats) -> Finding:
     found = f"{stats.healthy_nodes} of {stats.total_nodes} are up{others}"
     if not troubles:
         return Finding("nodes", True, found)
-    advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
-    if any(FORBIDDEN_TROUBLE in trouble for trouble in troubles):
-        advice = "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow"
+    special = [advice for words, advice in _NODE_ADVICE.items() if any(words in trouble for trouble in troubles)]
+    advice = "; ".join(special) or "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 
 
@@ -213,8 +227,10 @@ async def _serving(db: Client, health: Health, map: PublicMap) -> Finding:
         return Finding("service", False, found, advice)
     steps = ["`bus-kv recover`"] if any(group.copies for group in plan.groups) else []
     steps += _steps_to_restore(plan, map)
-    names = ", ".join([*plan.lost, *plan.unasked])
+    names = ", ".join([node for node in (*plan.lost, *plan.unasked) if node not in plan.forgetful])
     advice = f"start {names} with the existing data; if it is permanently lost, run "
+    if not names:
+        advice = "no other node can have the forgotten writes; to go on without them, run "
     return Finding("service", False, found, advice + ", then ".join(steps))
 
 
@@ -352,7 +368,10 @@ def _print_plan(call: Call, found: RecoveryPlan, map: PublicMap) -> None:
     columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
     call.out.table(columns, rows)
     call.out.line()
-    call.out.line("If one of these disks still exists, start its node instead.")
+    if found.forgetful:
+        call.out.line(f"These nodes run, but may have forgotten writes: {', '.join(found.forgetful)}.")
+    if found.forgetful != found.lost:
+        call.out.line("If one of these disks still exists, start its node instead.")
     if unasked := found.unasked:
         call.out.line(f"Nodes that are down may have a better replica: start {', '.join(unasked)} first.")
     if steps := _steps_to_restore(found, map):

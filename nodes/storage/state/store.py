@@ -10,6 +10,7 @@ full, a flush is retried until there is space. A damaged file stops the node.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import sys
@@ -26,7 +27,7 @@ import duckdb
 
 from bus_kv.core import disk
 from bus_kv.core.counters import Durations
-from bus_kv.core.machine import Checkpointed, Event, FlushStalled, MaintenanceFailed
+from bus_kv.core.machine import Checkpointed, Event, FlushStalled, MaintenanceFailed, ReadFailed
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
@@ -288,6 +289,8 @@ class StateStore:
         except duckdb.Error as error:
             if is_corruption(error):
                 self._on_failure(explain(self.path, error))
+            elif os.strerror(errno.EIO) in str(error):
+                self._on_event(ReadFailed(first_line(error)))
             return query.answer(unreadable(first_line(error)))
         except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("a query of the state failed")

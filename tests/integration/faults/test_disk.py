@@ -20,22 +20,14 @@ NEVER_MS = 10**13
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def templates(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[dict[str, Path]]:
-    """Data directories of node n1 with KEYS keys, one after a clean stop and one after a kill.
-
-    Nothing is flushed, so a start replays the whole log. After the kill, all entries are still in SQLite's WAL.
-    """
+async def template(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Path]:
+    """The data directory of node n1 with KEYS keys, after a clean stop. Nothing is flushed, so a start replays all."""
     folder = tmp_path_factory.mktemp("template")
     async with cluster_on(nats_url, folder, nodes=1, flush_interval_ms=NEVER_MS) as cluster:
         for i in range(KEYS):
             await cluster.bus.ok("put", key=f"key-{i}", value="v" * 2000)
-        cluster.kill("n1")
-        shutil.copytree(cluster.data("n1"), folder / "killed")
-        cluster.restart("n1")
-        await cluster.wait_healthy()
         await cluster.stop("n1")
-        shutil.copytree(cluster.data("n1"), folder / "stopped")
-        yield {"killed": folder / "killed", "stopped": folder / "stopped"}
+        yield shutil.copytree(cluster.data("n1"), folder / "stopped")
 
 
 @pytest.fixture
@@ -61,10 +53,8 @@ async def test_a_directory_is_locked_until_its_process_is_killed(cluster: Cluste
 
 
 @pytest.mark.slow
-async def test_the_directory_of_another_node_is_refused(
-    cluster: Cluster, templates: dict[str, Path], tmp_path: Path
-) -> None:
-    data = shutil.copytree(templates["stopped"], tmp_path / "copy")
+async def test_the_directory_of_another_node_is_refused(cluster: Cluster, template: Path, tmp_path: Path) -> None:
+    data = shutil.copytree(template, tmp_path / "copy")
     line = await refusal(cluster, data, id="n2")
     assert "belongs to node n1, not n2" in line
     assert str(data) in line
@@ -126,23 +116,13 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     ],
 )
 async def test_a_damaged_log_is_refused(
-    cluster: Cluster, templates: dict[str, Path], tmp_path: Path, damage: Callable[[Path], object]
+    cluster: Cluster, template: Path, tmp_path: Path, damage: Callable[[Path], object]
 ) -> None:
-    data = shutil.copytree(templates["stopped"], tmp_path / "copy")
+    data = shutil.copytree(template, tmp_path / "copy")
     damage(data / LOG)
     line = await refusal(cluster, data)
     assert f"{data / LOG} is damaged" in line
     assert "start the node with an empty one" in line
-
-
-async def test_a_damaged_write_ahead_log_is_refused(
-    cluster: Cluster, templates: dict[str, Path], tmp_path: Path
-) -> None:
-    """SQLite would silently truncate its WAL at the damage and lose acknowledged writes."""
-    data = shutil.copytree(templates["killed"], tmp_path / "copy")
-    _scribble(data / f"{LOG}-wal", at=0.5, bytes_count=64)
-    line = await refusal(cluster, data)
-    assert "is damaged" in line
 
 
 @pytest.mark.parametrize(
@@ -154,9 +134,9 @@ async def test_a_damaged_write_ahead_log_is_refused(
     ],
 )
 async def test_another_format_is_refused(
-    cluster: Cluster, templates: dict[str, Path], tmp_path: Path, rows: str, says: str
+    cluster: Cluster, template: Path, tmp_path: Path, rows: str, says: str
 ) -> None:
-    data = shutil.copytree(templates["stopped"], tmp_path / "copy")
+    data = shutil.copytree(template, tmp_path / "copy")
     _change(data / LOG, f"INSERT OR REPLACE INTO meta VALUES {rows}")
     assert says in await refusal(cluster, data)
 

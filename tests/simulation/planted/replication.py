@@ -90,7 +90,7 @@ def too_few_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def is_sealed(self: Attempt) -> bool:
         last = self.group.last_active
-        return last is None or len(self.sealed) >= len(last.members) - (len(last.members) // 2 + 1)
+        return last is None or len(self.seals.ends) >= len(last.members) - (len(last.members) // 2 + 1)
 
     monkeypatch.setattr(Attempt, "is_sealed", property(is_sealed))
 

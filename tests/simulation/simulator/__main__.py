@@ -35,9 +35,11 @@ def main() -> int:
     parser.add_argument("--locks", action="store_true", help="add clients that use locks and sessions")
     parser.add_argument("--refresh", action="store_true", help="add a client that refreshes TTLs")
     parser.add_argument("--regions", action="store_true", help="spread the cluster over three distant regions")
+    parser.add_argument("--amnesia", action="store_true", help="let members forget their logs' ends in most runs")
     arguments = parser.parse_args()
     modes = {"has_disaster": arguments.disaster, "has_watchers": arguments.watch, "has_cuts": arguments.cuts}
     modes |= {"has_locks": arguments.locks, "has_refreshes": arguments.refresh, "has_regions": arguments.regions}
+    modes |= {"has_amnesia": arguments.amnesia}
     if arguments.seed is not None:
         print(run(arguments.seed, True, **modes))
         return 0
@@ -64,6 +66,7 @@ def run_many(seeds: range, **modes: bool) -> int:
         f"{sum(r.merges for r in done)} merges, "
         f"{sum(r.shared for r in done)} times several groups "
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "
+        f"{sum(r.amnesias for r in done)} logs that forgot, "
         f"{sum(r.recovered for r in done)} forced recoveries, "
         f"{sum(r.told for r in done)} watched changes, {sum(r.cuts for r in done)} cuts, "
         f"{sum(r.guarded for r in done)} commits under a lock, "

@@ -11,6 +11,7 @@ import cbor2
 from bus_kv.client.session import Session
 from bus_kv.core.disk import Truncation
 from bus_kv.core.machine import Publish
+from bus_kv.protocol.amnesia import AMNESIA_FORMAT, ENDS_KEY, NO_END, stored_ends
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
@@ -37,7 +38,7 @@ from nodes.node import NodeMachine
 from nodes.replication.local_log import Status
 from tests.simulation.simulator.bus import MAX_PAYLOAD_BYTES, Bus
 from tests.simulation.simulator.checkers import CLOCKS_MS_MAX, check_cache, check_no_work_left
-from tests.simulation.simulator.disk import Disk, LogEnd
+from tests.simulation.simulator.disk import Disk, Image, LogEnd
 from tests.simulation.simulator.process import Process
 from tests.simulation.simulator.store import Store
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, Violation, World
@@ -78,6 +79,7 @@ class Cluster:
         self.lost_disks: list[Disk] = []
         self.shared = 0
         """Messages and log transactions that served several groups at once."""
+        self.amnesias = 0
         self.cpu = 0.0
         """What every node reports as `Heartbeat.cpu`."""
         self.wrong_ns: dict[str, int] = {}
@@ -184,6 +186,27 @@ class Cluster:
         self.bus.subscribe(process, "heartbeat", self.subjects.heartbeat("*"))
         self.bus.subscribe(process, "map", self.subjects.map_event)
         machine.start(process.now_ns)
+
+    def forget(self, process: Process, image: Image, is_whole_disk: bool) -> bool:
+        """Put an older log or disk into a node that is down, if a witness shows the loss. Return whether one does."""
+        disk = process.disk
+        assert disk is not None
+        assert not process.alive
+        if image.map is None or image.map["format"] < AMNESIA_FORMAT:
+            return False
+        stored = stored_ends(json.loads(self.store.text(ENDS_KEY) or "{}")).get(process.name)
+        ends = stored.ends if stored and stored.incarnation == disk.incarnation else {}
+        old_map = from_document(image.map)
+        is_in_store = any(
+            image.note.ends.get(id, NO_END) < end and not old_map.has_deleted(id, end.promised)
+            for id, end in ends.items()
+        )
+        if not (is_in_store if is_whole_disk else disk.is_noted_beyond(image)):
+            return False
+        self.world.note(process.name, "gets an older disk" if is_whole_disk else "loses the end of its log")
+        self.amnesias += 1
+        disk.put_back(image, is_whole_disk)
+        return True
 
     def start_client(self, name: str, done: Callable[[Any, Any], None]) -> Process:
         """Start a process that runs a Session and passes outcomes to `done`."""
@@ -350,6 +373,8 @@ class Cluster:
         if machine._wanted is not None:
             # A change of the map is in flight.
             return False
+        if view.faulty:
+            return False
         if view.on_probation:
             # With several groups or zones, the end of the probation may start a move.
             return len(map.groups) < 2 and not self.shape.zones and self._has_no_plan(view)
@@ -383,6 +408,7 @@ class Cluster:
         ends = {(r.log.last, r.log.applied_seq) if r else None for r in replicas}
         is_busy = any([r and (r.store.locks or _is_counting(r)) for r in replicas])
         is_whole = len(group.members) == wanted and not group.learners and len(ends) == 1
+        is_whole = is_whole and not any([r and group.id in r.log.environment.doubts for r in replicas])
         is_whole = is_whole and group.move is None and not (is_busy or group.reconcile or group.carries)
         return is_whole and self._keeps_time(group)
 
@@ -471,6 +497,8 @@ class Cluster:
 
 def _restore(machine: NodeMachine, disk: Disk) -> None:
     """Load a node's disk into its machine, as the real process does at start."""
+    disk.check_end()
+    machine.doubts.update(disk.doubts)
     if disk.map is not None:
         machine.restore_map(disk.map)
     if disk.lacks_part(disk.state.marks):

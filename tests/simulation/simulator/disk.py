@@ -1,18 +1,21 @@
 """The simulated log on disk.
 
 An append is durable when it completes. A crash keeps all completed appends, and all or nothing of the transaction in
-flight.
+flight. The disk can be full, slow, or hang. It keeps the note of nodes/storage/note.py.
 """
 
 from __future__ import annotations
 
+import pickle
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.core.disk import DiscardedRead, LogPage, Mark, Trim, Truncation
 from bus_kv.core.machine import AppendCompleted, AppendStalled
+from bus_kv.protocol.amnesia import Doubts, DurableEnd, doubts_about
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from nodes.groups.hand_over import lacks_part
+from nodes.storage.note import LogNote
 from tests.simulation.simulator.describe import describe_append
 from tests.simulation.simulator.state import State
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -30,6 +33,18 @@ class LogEnd(NamedTuple):
     group: str
     epoch: int
     last: int
+
+
+class Image(NamedTuple):
+    """A copy of a disk."""
+
+    entries: dict[str, list[EntryRow]]
+    discarded: dict[str, list[tuple[int, EntryRow]]]
+    replicas: dict[str, ReplicaRow]
+    map: dict[str, Any] | None
+    doubts: Doubts
+    note: LogNote
+    state: bytes
 
 
 class Disk:
@@ -54,8 +69,51 @@ class Disk:
         self._in_flight: list[Append] = []
         self._waiting: list[Append] = []
         self._notify: Callable[[Any], None] = lambda _: None
-        self._life = 0
+        self._life = self._began_ns = 0
         self.full_until_ns = 0
+        self.slow_until_ns = self.fsync_ns = 0
+        """Until this time, each fsync takes that long."""
+        self.doubts: Doubts = {}
+        self._generation = 0
+        self._note = self._as_note()
+        self.is_older_image = False
+        """Whether the disk was replaced by an older image, and has not recorded that yet."""
+        self.may_doubt = False
+        """Whether the disk has ever forgotten anything."""
+
+    def _as_note(self) -> LogNote:
+        lasts = {group: (rows[-1].epoch, rows[-1].last) for group, rows in self.entries.items() if rows}
+        ends = {group: DurableEnd(row.promised_epoch, lasts.get(group, (0, 0))) for group, row in self.replicas.items()}
+        return LogNote(self.incarnation, self._generation, ends)
+
+    def check_end(self) -> None:
+        """Compare the log with its note, as `NodeLog` does when it opens."""
+        found = self._as_note()
+        if self._note.is_beyond(found):
+            self._store_doubts(doubts_about(found.ends, self._note.ends, self.doubts))
+        self._note = found
+
+    def _store_doubts(self, doubts: Doubts) -> None:
+        if not self.may_doubt:
+            raise Violation(f"R16: {self._name} raises a false alarm: {doubts}")
+        self.doubts, self.is_older_image = doubts, False
+
+    def image(self) -> Image:
+        entries = {group: [*rows] for group, rows in self.entries.items()}
+        discarded = {group: [*rows] for group, rows in self.discarded.items()}
+        state = pickle.dumps(self.state.groups)
+        return Image(entries, discarded, {**self.replicas}, self.map, self.doubts, self._as_note(), state)
+
+    def is_noted_beyond(self, image: Image) -> bool:
+        return self._note.is_beyond(image.note)
+
+    def put_back(self, image: Image, is_whole_disk: bool) -> None:
+        """Replace the log by an older one. Without `is_whole_disk` the note stays, and the state too if it can."""
+        self.entries, self.discarded, self.replicas, self.map, self.doubts, note, state = image
+        self._generation, self.is_older_image, self.may_doubt = note.generation, is_whole_disk, True
+        if is_whole_disk:
+            self._note = note
+        self.state.put_back(state if is_whole_disk or not self.can_replay(self.state.marks) else None)
 
     def open(self, notify: Callable[[Any], None]) -> None:
         self._notify = notify
@@ -73,16 +131,21 @@ class Disk:
         delay_ns = self._random.randint(*FSYNC_NS)
         if self._random.random() < 0.01:
             delay_ns += self._random.randint(0, 50 * MILLISECOND_NS)
+        self._began_ns = self._world.now_ns
         self._world.after(delay_ns, lambda: self._complete(life))
 
     def _complete(self, life: int) -> None:
         if life != self._life:
+            return
+        if (wait_ns := min(self.slow_until_ns, self._began_ns + self.fsync_ns) - self._world.now_ns) > 0:
+            self._world.after(min(wait_ns, 50 * MILLISECOND_NS), lambda: self._complete(life))
             return
         if self._world.now_ns < self.full_until_ns:
             self._notify(AppendStalled("no space left"))
             self._world.after(200 * MILLISECOND_NS, lambda: self._complete(life))
             return
         self._persist(self._in_flight)
+        self._note = self._as_note()
         ticket = self._in_flight[-1].ticket
         self._in_flight = []
         self._notify(AppendCompleted(ticket))
@@ -113,6 +176,11 @@ class Disk:
                 self.entries.pop(group, None)
                 self.replicas.pop(group, None)
             self._forget(append.deleted)
+            if append.doubts is not None:
+                self._store_doubts(append.doubts)
+            has_metadata = append.replicas or append.map or append.deleted or append.set_aside
+            if has_metadata or append.doubts is not None or any(isinstance(r, Truncation) for r in append.entries):
+                self._generation += 1
             if append.map is not None:
                 shards = (self.map or {}).get("shards", {}) | append.map["shards"]
                 known = {id: record for id, record in shards.items() if record is not None}

@@ -7,8 +7,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Flush
+from bus_kv.core.machine import ReadFailed
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
 from nodes.node import NodeMachine
+from tests.simulation.simulator.amnesia import Forgetting
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.process import DRIFT_PPM_MAX
 from tests.simulation.simulator.shape import KEYS
@@ -36,11 +38,14 @@ class Faults:
         self._bus, self._store, self._shape = cluster.bus, cluster.store, cluster.shape
         self._random = cluster.world.random("faults")
         self._rates = cluster.world.random("drift")
-        self._healed = False
+        self._forgetting = Forgetting(cluster, self)
+        self.is_healed = False
         self.lost: set[str] = set()
         """Incarnations of disks that are gone."""
         self.needs_recovery = False
         """Whether a group that was being refilled has lost a disk that it cannot do without."""
+        self._unreadable: set[tuple[str, int]] = set()
+        """The nodes with an I/O error, and their lives. Only a restart ends it."""
         self._away: list[Process] = []
         """Nodes that stay down until `bring_back`."""
 
@@ -50,19 +55,27 @@ class Faults:
         self._cluster.on_turn = self._aim
         self._next()
         self._move_later()
+        if self._shape.has_amnesia:
+            self._forget_again()
         if self._shape.has_drift:
             self._drift()
         for node in self._cluster.nodes:
             if not node.life:
                 join_ns = self._random.randint(0, self._shape.safety_ns // 2)
-                self._world.after(join_ns, partial(self._restart, node))
+                self._world.after(join_ns, partial(self.restart, node))
+
+    def _forget_again(self) -> None:
+        if not self.is_healed:
+            if self._cluster.is_serving:  # otherwise there is nothing to forget
+                self._forgetting.strike(self._victim())
+            self._world.after(self._duration_ns(2), self._forget_again)
 
     def _drift(self) -> None:
         """Give each clock another rate, until the healing. Most rates are as extreme as the read lease allows."""
         for process in self._cluster.nodes + self._cluster.coordinators:
             ppm = self._rates.choice([-DRIFT_PPM_MAX, -DRIFT_PPM_MAX, 0, DRIFT_PPM_MAX, DRIFT_PPM_MAX])
-            process.set_drift(0 if self._healed else ppm)
-        if not self._healed:
+            process.set_drift(0 if self.is_healed else ppm)
+        if not self.is_healed:
             self._world.after(DRIFT_NS, self._drift)
 
     def _next(self) -> None:
@@ -70,7 +83,7 @@ class Faults:
         self._world.after(delay_ns, self._fault)
 
     def _fault(self) -> None:
-        if not self._healed:
+        if not self.is_healed:
             self._strike(self._victim())
             self._next()
 
@@ -82,7 +95,7 @@ class Faults:
             self._world.after(self._random.randint(0, AIM_NS), partial(self._strike, victim))
 
     def _strike(self, victim: Process) -> None:
-        if self._healed:
+        if self.is_healed:
             return
         kinds = {
             "crash": self.crash,
@@ -90,6 +103,8 @@ class Faults:
             "cut": self._cut,
             "store": self._store_down,
             "full": self._disk_full,
+            "stall": self._stall,
+            "amnesia": self._forgetting.strike,
             "operate": self._operate,
             "loss": self.lose_disk,
             "forget": self._forget,
@@ -116,9 +131,9 @@ class Faults:
     def crash(self, process: Process) -> None:
         if process.alive:
             process.crash()
-            self._world.after(self._duration_ns(3), lambda: self._restart(process))
+            self._world.after(self._duration_ns(3), lambda: self.restart(process))
 
-    def _restart(self, process: Process) -> None:
+    def restart(self, process: Process) -> None:
         if process.alive or process in self._away:
             return
         if process in self._cluster.nodes:
@@ -133,7 +148,7 @@ class Faults:
     def give_back(self, process: Process) -> None:
         if process in self._away:
             self._away.remove(process)
-            self._world.after(self._duration_ns(1), partial(self._restart, process))
+            self._world.after(self._duration_ns(1), partial(self.restart, process))
 
     def bring_back(self) -> None:
         for process in [*self._away]:
@@ -147,9 +162,9 @@ class Faults:
         process.cut_in, process.cut_out = self._random.choice([(True, True), (True, False), (False, True)])
         self._world.note(process.name, f"is cut: in={process.cut_in} out={process.cut_out}")
         life = process.life
-        self._world.after(self._duration_ns(3), lambda: self._mend(process, life))
+        self._world.after(self._duration_ns(3), lambda: self.mend(process, life))
 
-    def _mend(self, process: Process, life: int) -> None:
+    def mend(self, process: Process, life: int) -> None:
         process.cut_in = process.cut_out = False
         if process.alive and process.life == life and isinstance(process.machine, NodeMachine):
             process.machine.reconnected(process.now_ns)
@@ -161,13 +176,39 @@ class Faults:
         if process.disk is not None:
             process.disk.full_until_ns = self._world.now_ns + self._duration_ns(3)
 
+    def _stall(self, process: Process) -> None:
+        """Let one disk or all of them hang, or be slow. Or fail a read."""
+        if process.disk is not None and self._random.random() < 0.2:
+            self._world.note(process.name, "cannot read its disk")
+            process.receive(process.life, ReadFailed("Input/output error"))
+            self._unreadable.add((process.name, process.life))
+            return
+        fsync_ns = self._random.choice([SECOND_NS // 2, 2 * SECOND_NS, 60 * SECOND_NS]) // self._shape.haste
+        for node in self._cluster.nodes if self._random.random() < 0.2 else [process]:
+            if node.disk is not None:
+                self._world.note(node.name, f"needs {fsync_ns // MILLISECOND_NS} ms per fsync")
+                node.disk.slow_until_ns, node.disk.fsync_ns = self._world.now_ns + self._duration_ns(6), fsync_ns
+
+    @property
+    def _forgetful(self) -> set[str]:
+        """The incarnations of the disks that have forgotten something, and have not caught up yet."""
+        return {disk.incarnation for disk in self._cluster.disks if disk.doubts or disk.is_older_image} - self.lost
+
+    def can_spare(self, disk: Disk) -> bool:
+        """Return whether every group has all its writes without this disk, and can go on without an operator."""
+        if self._store.has_forgotten:
+            return False
+        lost, groups = self.lost | self._forgetful | {disk.incarnation}, self._cluster.map().groups.values()
+        records = (*self._store.keepers.values(), *groups)
+        return all(_keeps_a_copy(g, lost) and _keeps_a_copy(g.served or g, lost) for g in records)
+
     def lose_disk(self, process: Process) -> None:
         """Destroy a disk, unless a group would have lost a majority of the disks that acknowledge at QUORUM.
 
         The group may have fewer members by now. It then needs `recover`, which has to find every such write. No disk
         is lost after the store has lost changes, because it may hold their only trace (R10).
         """
-        if process.disk is None or self._store.has_forgotten:
+        if process.disk is None or self._store.has_forgotten or (self._forgetful and not self.can_spare(process.disk)):
             return
         lost, groups = self.lost | {process.disk.incarnation}, self._cluster.map().groups.values()
         attempts = [group for group in groups if group.state is not GroupState.ACTIVE]
@@ -185,7 +226,7 @@ class Faults:
         self.lost.add(disk.incarnation)
         self._cluster.lost_disks.append(disk)
         process.disk = self._new_disk(process, disk)
-        self._world.after(self._duration_ns(3), lambda: self._restart(process))
+        self._world.after(self._duration_ns(3), lambda: self.restart(process))
 
     def _new_disk(self, process: Process, lost: Disk) -> Disk:
         """Return an empty disk with a new incarnation."""
@@ -201,7 +242,7 @@ class Faults:
     def _forget(self, process: Process) -> None:
         """Roll the store back, once per run, and only as far as replicas are sure to notice (R10)."""
         del process
-        if self._store.has_forgotten or self.needs_recovery:
+        if self._store.has_forgotten or self.needs_recovery or self._forgetful:
             return
         count = self._random.randint(1, 8)
         while count and not (self._has_same_ranges(count) and self._is_noticed(self._store.before("map", count))):
@@ -213,7 +254,7 @@ class Faults:
     def _wipe(self, process: Process) -> None:
         """Corrupt the stored map. Coordinators restore it if that is safe; the operator helps only after healing."""
         del process
-        if self._cluster.map().groups and not (self._store.has_forgotten or self.needs_recovery):
+        if self._cluster.map().groups and not (self._store.has_forgotten or self.needs_recovery or self._forgetful):
             self._world.note("store", "has junk in place of the map")
             self._store.wipe("map")
 
@@ -302,7 +343,7 @@ class Faults:
             self._cluster.order(process, "move", shard=shard.id, group=group)
 
     def _move_later(self) -> None:
-        if self._shape.moves_ms and not self._healed:
+        if self._shape.moves_ms and not self.is_healed:
             self.move(self._random.choice(self._cluster.nodes))
             longest_ns = max(self._shape.moves_ms * MILLISECOND_NS, self._shape.safety_ns // 10)
             self._world.after(self._random.randint(0, longest_ns), self._move_later)
@@ -323,17 +364,19 @@ class Faults:
 
     def heal(self) -> None:
         """End all faults and begin the liveness phase."""
-        self._healed = True
+        self.is_healed = True
         cluster = self._cluster
         self._bus.loss = self._bus.slowness = self._store.lost_replies = 0.0
         self._store.down_until_ns = 0
         for process in cluster.nodes + cluster.coordinators:
-            self._mend(process, process.life)
+            self.mend(process, process.life)
             if process.disk is not None:
-                process.disk.full_until_ns = 0
+                process.disk.full_until_ns = process.disk.slow_until_ns = 0
                 process.disk.state.query_ns = HEALED_QUERY_NS
+            if process.alive and (process.name, process.life) in self._unreadable:
+                process.crash()
             process.resume()
-            self._restart(process)
+            self.restart(process)
         if self._store.has_forgotten:
             self._restore()
 

@@ -44,6 +44,7 @@ from bus_kv.core.machine import (
     turn,
 )
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.protocol.amnesia import ENDS_KEY
 from tests.simulation.simulator.bus import DIRECT
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, SECOND_NS, Violation
 
@@ -246,6 +247,13 @@ class Process:
     def _forbid_halt(self, halt: Halt) -> None:
         raise Violation(f"{self.name} halted: {halt.message}")
 
+    def _ask_store(self, request: StoreGet | StoreCas) -> None:
+        life, distance_ns = self.life, self.bus.distance_ns(self.name, "store")
+        if isinstance(request, StoreGet) and request.key == ENDS_KEY and self.disk and self.disk.is_older_image:
+            self.inbox.add(self.store.read_now(request), self.now_ns)  # the witness has to outlive the fault
+        elif not self.cut_out and distance_ns is not None:
+            self.store.submit(request, lambda stored: self.receive(life, stored), distance_ns)
+
     def _perform(self, effect: Any) -> None:
         match effect:
             case Publish(subject, body):
@@ -261,10 +269,7 @@ class Process:
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)
             case StoreGet() | StoreCas():
-                life, distance_ns = self.life, self.bus.distance_ns(self.name, "store")
-                if self.cut_out or distance_ns is None:
-                    return
-                self.store.submit(effect, lambda stored: self.receive(life, stored), distance_ns)
+                self._ask_store(effect)
             case Subscribe(channel, name, active, copies):
                 subject, queue = self.subjects[channel]
                 self.bus.subscribe(self, channel, subject(name), queue, copies if active else 0)

@@ -10,6 +10,7 @@ from unittest.mock import patch
 from coordinator import view as cluster_view
 from coordinator.admin import upgrade
 from coordinator.admin import verbs as admin
+from coordinator.groups import witness
 from nodes.groups import hand_over as hand_overs
 from nodes.replication import follower, lease
 from nodes.replication.local_log import Status
@@ -17,6 +18,7 @@ from tests.chaos.checker import check_exactly_once
 from tests.chaos.cycles import check_transactions
 from tests.chaos.history import Outcome
 from tests.simulation.simulator import checkers
+from tests.simulation.simulator.amnesia import for_amnesia
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.cuts import Cuts, without_rest
 from tests.simulation.simulator.deletions import Deletions, without_giving_up
@@ -49,6 +51,7 @@ WAITS = (
     (hand_overs, "PART_WAIT_NS"),
     (follower, "BLOCKED_NS_MAX"),
     (upgrade, "LISTEN_NS"),
+    (witness, "PAUSE_NS"),
 )
 """Constants that shrink with the `haste` of a run, like the knobs."""
 
@@ -71,6 +74,8 @@ class Result:
     """Shards that were merged into another one."""
     forgot: bool
     """Whether the map store lost changes."""
+    amnesias: int
+    """How often a node forgot the end of its log."""
     recovered: int
     """Groups that an operator had to recover."""
     told: int
@@ -89,10 +94,12 @@ def run(
     has_locks: bool = False,
     has_refreshes: bool = False,
     has_regions: bool = False,
+    has_amnesia: bool = False,
 ) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
     shape = draw_regions(world) if has_regions else draw_shape(world)
+    shape = for_amnesia(shape, world) if has_amnesia else shape
     shape = for_disaster(shape, world) if has_disaster else shape
     shape = for_watchers(shape, world) if has_watchers else shape
     shape = for_locks(shape, world) if has_locks else shape
@@ -107,7 +114,7 @@ def run(
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
         modes = {"--disaster": has_disaster, "--watch": has_watchers, "--cuts": has_cuts, "--locks": has_locks}
-        modes |= {"--refresh": has_refreshes, "--regions": has_regions}
+        modes |= {"--refresh": has_refreshes, "--regions": has_regions, "--amnesia": has_amnesia}
         flags = " ".join(flag for flag, is_set in modes.items() if is_set)
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
@@ -203,6 +210,7 @@ def _run(
         logs.hand_overs,
         len(cluster.map().merged),
         cluster.store.has_forgotten,
+        cluster.amnesias,
         len(cluster.store.recovered),
         sum(len(watcher.told) for watcher in watchers.all),
         len(cuts.taken),

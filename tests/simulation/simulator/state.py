@@ -394,6 +394,16 @@ class State:
         checkpoint: dict[str, Group] = pickle.loads(self._checkpoint)
         if self._random.random() < 0.5 and self._disk.can_replay(_marks(checkpoint)):
             self.groups = checkpoint
+        self._drop_remains()
+
+    def put_back(self, image: bytes | None) -> None:
+        """Follow the log to an older image. With None the state stays as it is."""
+        if image is not None:
+            self.groups = pickle.loads(image)
+        self._drop_remains()
+        self._checkpoint = pickle.dumps(self.groups)
+
+    def _drop_remains(self) -> None:
         for id, group in self.groups.items():
             if not (group.mark.last and (is_part(id) or id in self._disk.replicas)):
                 group.clear()  # an incomplete snapshot, or a deleted group

@@ -76,6 +76,9 @@ class Store:
     def _apply(self, effect: StoreGet | StoreCas) -> Stored:
         return self._read(effect) if isinstance(effect, StoreGet) else self._write(effect)
 
+    def read_now(self, effect: StoreGet) -> Stored:
+        return self._read(effect)
+
     def text(self, key: str) -> str:
         """Return the stored text, or "" if there is none. For checkers only."""
         return self._values.get(key, (0, ""))[1]

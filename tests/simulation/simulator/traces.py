@@ -62,7 +62,9 @@ class Story:
         self.world.on_trace = self._on_line
 
     def _on_line(self, who: str, what: str) -> None:
-        if any(word in what for word in ("heartbeat", "leader =", "event.suspect", "event.coordinator", ": beat")):
+        if any(
+            word in what for word in ("heartbeat", "leader =", "ends =", "event.suspect", "event.coordinator", ": beat")
+        ):
             return
         ms = (self.world.now_ns - self._started_ns) / MILLISECOND_NS
         self.lines.append(f"{ms:9.2f} ms  {who:<8} {what}")

@@ -100,7 +100,7 @@ def test_without_a_majority_sealing_the_old_primary_is_enough(survivor: int, is_
     """Every commit needed the primary's disk. A backup may lack writes that the two lost members had."""
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
-    attempt = Attempt(group, 0, 0)
+    attempt = Attempt(group, 0, 0, is_primary_enough=True)
     attempt.on_reply(member, Sealed("g1", 6, "t6", (5, 3)), 0)
     assert attempt.is_sealed is is_enough
 
@@ -133,7 +133,7 @@ def test_replies_for_another_attempt_are_ignored() -> None:
     attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
     attempt.on_reply(MEMBERS[1], Sealed("g1", 6, "other", (5, 3)), 0)
     attempt.on_reply(MEMBERS[1], Opened("g1", 5, "t5"), 0)
-    assert not attempt.sealed
+    assert not attempt.seals.ends
     assert not attempt.opened
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
-from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, NodeState
-from coordinator.groups.failover import next_roles, nodes_to_poll
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState
+from coordinator.groups.failover import is_primary_enough, next_roles, nodes_to_poll
 from coordinator.groups.roles import Roles
 from coordinator.view import ClusterView
 from tests.support.maps import a_configuration, a_group, a_map, a_shard, nodes_of
@@ -55,16 +55,19 @@ def test_a_member_that_is_down_leaves_once_all_others_were_heard_since() -> None
 
 
 def test_the_old_primary_s_seal_alone_counts_only_once_all_others_were_heard() -> None:
-    """n2 makes a seal quorum but cannot stay a member. Its heartbeat is old: it may know a map that the store lost."""
+    """n2 could make a seal quorum. And n4's heartbeat is old: it may know a map that the store lost."""
     group = a_group(epoch=EPOCH, nonce=NONCE, members=(N1, N2, Member("n3", "i3")))
-    map = a_map(group, a_shard(), nodes=nodes_of(group.members).values(), keyspace=Keyspace(min_copies=1))
-    known = view(n1=(5, 9), n2=(5, 9), n3=(5, 9))
-    known.beats["n1"].groups[0].status, known.beats["n2"].groups[0].status = "restarted", "needs_snapshot"
-    heard_ns = {"n1": 120, "n2": 50, "n3": 50}
+    map = a_map(group, a_shard(), nodes=nodes_of((*group.members, Member("n4", "i4"))).values())
+    known = view(n1=(5, 9), n2=(5, 9), n3=(5, 9), n4=(0, 0))
+    heard_ns = {"n1": 120, "n2": 120, "n4": 120}
     known.down, known.down_at_ns, known.heard_ns = {"n3"}, lambda _: 100, heard_ns.__getitem__
-    assert (next_roles(group, map, known), nodes_to_poll(map, known)) == (None, {"n2"})
-    heard_ns["n2"] = 110
-    assert next_roles(group, map, known) == Roles((N1,), "n1")
+    assert not is_primary_enough(group, map, known)
+    known.down, heard_ns["n4"] = {"n2", "n3"}, 50
+    assert (is_primary_enough(group, map, known), nodes_to_poll(map, known)) == (False, {"n4"})
+    heard_ns["n4"] = 110
+    assert is_primary_enough(group, map, known)
+    known.beats["n4"].map_version = map.map_version + 1
+    assert not is_primary_enough(group, map, known)
 
 
 @pytest.mark.parametrize("order", [*permutations(("n1", "n2", "n3"))])

@@ -64,3 +64,8 @@ def test_every_page_is_in_the_navigation():
 
 def test_the_readme_is_short():
     assert len((ROOT / "README.md").read_text().splitlines()) <= 140
+
+
+def test_the_readme_starts_with_the_two_commands_that_set_everything_up():
+    start = (ROOT / "README.md").read_text().partition("\n## Start\n")[2].partition("\n## ")[0]
+    assert {"demo", "test"} <= {*re.findall(r"^\$ make (\w+)", start, re.MULTILINE)}

@@ -17,7 +17,7 @@ REASONS = {
     "nodes/context.py": ["trouble"],
     "nodes/status/map_reader.py": ["_trouble"],
     "nodes/payload.py": ["reasons"],
-    "nodes/status/readiness.py": ["why_not_ready", "_waits_for"],
+    "nodes/status/readiness.py": ["why_not_ready", "_waits_for", "amnesia_trouble"],
     "nodes/status/reports.py": [
         "health",
         "_node_reasons",

@@ -1,0 +1,98 @@
+"""A node's side of amnesia: it compares its log with the store's witness, and withholds its votes (R15, R16).
+
+A replica with amnesia may lack entries that it has acknowledged, and may have forgotten promises. So it acknowledges
+nothing, which also withholds read-index rounds and leases, and its reply to a seal says that it is no vote. It still
+follows a primary, and others may fetch its entries.
+
+The amnesia ends with an entry of an epoch that began after it did. No forgotten promise is that high, and the log of
+that epoch has every committed entry. A coordinator begins such an epoch when a heartbeat shows the need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from bus_kv.core.machine import Note, Stored, StoreGet
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.amnesia import ENDS_KEY, NO_END, DurableEnd, doubts_about, stored_ends
+from nodes.context import Context, TimedComponent
+from nodes.replication.log import ReplicatedLog
+
+
+class AmnesiaGuard(TimedComponent):
+    """Keeps `Context.doubts`, `doubted_epoch` and `awaits_witness`."""
+
+    def __init__(
+        self, node: Context, refresh_map: Callable[[Callable[[bool], None]], None], beat: Callable[[], None]
+    ) -> None:
+        """`refresh_map` is `MapReader.refresh`."""
+        super().__init__(node)
+        self._refresh_map, self._send_heartbeat = refresh_map, beat
+        self._found: dict[str, DurableEnd] = {}
+        """The ends of the logs when the process started."""
+        self.correlation = node.next_correlation()
+        """That of all reads of the witness. Any reply will do, because this node reports no ends before it."""
+
+    def start(self) -> None:
+        """Begin the check. It normally ends before the node runs, while it waits for another process with its id."""
+        node = self._node
+        self._found = {id: DurableEnd(replica.log.epoch, replica.log.last) for id, replica in node.replicas.items()}
+        node.awaits_witness = True
+        self._read_ends()
+        if node.doubts:
+            self._announce("its log has lost its end")
+
+    def on_deadline(self, now_ns: int) -> None:
+        for name in self.timers.pop_due(now_ns):
+            self._read_ends() if name == "ends" else self._refresh_map(self._on_map_read)
+
+    def _read_ends(self) -> None:
+        node = self._node
+        node.add_effect(StoreGet(self.correlation, ENDS_KEY))
+        self.timers.start("ends", node.now_ns + node.knobs.step_retry_ms * MILLISECOND_NS)
+
+    def on_stored(self, stored: Stored) -> None:
+        """Compare the log with the ends that this disk had reported before the process started."""
+        node = self._node
+        if stored.failure is not None or not node.awaits_witness:
+            return
+        self.timers.stop("ends")
+        node.awaits_witness = False
+        own = stored_ends(stored.document).get(node.config.id)
+        if own is None or own.incarnation != node.config.incarnation:
+            return
+        ends = {id: end for id, end in own.ends.items() if not node.map.has_deleted(id, end.promised)}
+        if any(self._found.get(id, NO_END) < end for id, end in ends.items()):
+            node.doubts.update(doubts_about(self._found, ends, node.doubts))
+            node.store_doubts()
+            self._announce("its data directory is an older copy, or its log has lost its end")
+
+    def _announce(self, why: str) -> None:
+        node = self._node
+        node.warn(
+            f"this node may have forgotten writes: {why}. It has no vote in {', '.join(node.doubts)} until it has "
+            "caught up with the other members (docs/how-to/lost-disk.md)"
+        )
+        self._send_heartbeat()
+        self._refresh_map(self._on_map_read)
+
+    def _on_map_read(self, is_read: bool) -> None:
+        """Learn the highest epoch that this node can have promised. The read began after the process did (I5)."""
+        node = self._node
+        if not is_read:
+            self.timers.start("map", node.now_ns + node.knobs.step_retry_ms * MILLISECOND_NS)
+            return
+        node.doubted_epoch = node.doubted_epoch or node.map.last_epoch
+        for id in [id for id in node.doubts if id not in node.map.groups and id not in node.replicas]:
+            del node.doubts[id]
+            node.store_doubts()
+        self._send_heartbeat()
+
+    def end_if_caught_up(self, log: ReplicatedLog) -> None:
+        """End the amnesia of a replica in the same transaction as its new entries. No vote precedes their fsync."""
+        node = self._node
+        if 0 < node.doubted_epoch < log.last[0]:
+            del node.doubts[log.group.id]
+            node.store_doubts()
+            node.add_effect(Note(f"this node has caught up with group {log.group.id}, and votes again"))
+            self._send_heartbeat()

@@ -1,0 +1,115 @@
+"""Notices a disk that hangs, is slow or cannot be read, and proves that this node's disk is faster than another's.
+
+The event loop answers probes, so they say nothing about the disk. The watch times the oldest append that is not durable
+yet. If there is none, it makes a small write of its own. It does not time the state, whose healthy checkpoints take
+seconds. CockroachDB detects disk stalls in the same way.
+
+All disks may be slow at once, so a fault alone moves no primary. The other members of its groups time a write of their
+own, and report whether it was clearly faster (coordinator/groups/failover.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from bus_kv.core.machine import Note
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.messages.heartbeat import Heartbeat
+from bus_kv.protocol.status import SLOW_DISK, UNREADABLE_DISK
+from nodes.context import Context, TimedComponent
+
+FASTER = 4
+"""A disk is clearly faster if its write takes at most this fraction of the other's."""
+HOLD = 10
+"""A disk counts as slow for this multiple of `disk_slow_ms` after its last slow write."""
+MEMORY = 300
+"""For this multiple, a disk is compared by its longest wait. So primaries do not go round disks that stall in turn."""
+
+
+class DiskWatch(TimedComponent):
+    """Keeps `Context.disk_fault`, `disk_wait_ms` and `faster_than`."""
+
+    def __init__(self, node: Context, oldest_append_ns: Callable[[], int], beat: Callable[[], None]) -> None:
+        """`oldest_append_ns` returns when the oldest append in flight began, or 0."""
+        super().__init__(node)
+        self._oldest_append_ns, self._send_heartbeat = oldest_append_ns, beat
+        self._limit_ns = node.knobs.disk_slow_ms * MILLISECOND_NS
+        self._due_ns = self._slow_ns = 0
+        self._longest_wait_ms = 0
+        self._has_grace = self._is_comparing = False
+        self._read_failure = ""
+
+    def start(self) -> None:
+        self._check_at(self._node.now_ns + self._limit_ns)
+
+    def on_deadline(self, now_ns: int) -> None:
+        for name in self.timers.pop_due(now_ns):
+            if name == "check":
+                self._check(now_ns)
+            else:
+                self._node.faster_than = []
+
+    def _check_at(self, due_ns: int) -> None:
+        self._due_ns = due_ns
+        self.timers.start("check", due_ns)
+
+    def _check(self, now_ns: int) -> None:
+        node, began_ns, grace_ns = self._node, self._oldest_append_ns(), self._limit_ns // FASTER
+        # If the process was paused, so was the log's thread.
+        self._has_grace = now_ns - self._due_ns > grace_ns and not self._has_grace
+        if self._has_grace:
+            self._check_at(now_ns + grace_ns)
+            return
+        if not began_ns:
+            node.probe_disk(lambda: None)
+        waited_ns = now_ns - began_ns if began_ns and not node.log_stalled else 0  # a full disk is `trouble`
+        is_slow = waited_ns >= self._limit_ns
+        self._check_at(now_ns + self._limit_ns - (0 if is_slow else waited_ns))
+        if is_slow:
+            self._slow_ns, node.disk_wait_ms = now_ns, max(node.disk_wait_ms, waited_ns // MILLISECOND_NS)
+            # A hang that has ended says little about the next stall, and must not keep primaries on a hung disk.
+            self._longest_wait_ms = min(max(self._longest_wait_ms, node.disk_wait_ms), 2 * node.knobs.disk_slow_ms)
+        elif now_ns >= self._slow_ns + MEMORY * self._limit_ns:
+            self._longest_wait_ms = node.disk_wait_ms = 0
+        elif now_ns >= self._slow_ns + HOLD * self._limit_ns:
+            node.disk_wait_ms = 0
+        if node.disk_fault or node.disk_wait_ms:
+            self._report()
+
+    def on_read_failed(self, reason: str) -> None:
+        """Note an I/O error. It counts until a restart, because the next reads may only come from the cache."""
+        if not self._read_failure:
+            self._read_failure = reason
+            self._report()
+
+    def _report(self) -> None:
+        """Send a heartbeat at each check of a faulty disk. Each one makes the other members compare theirs."""
+        node, before = self._node, self._node.disk_fault
+        slow = f"{SLOW_DISK}: a write has waited {node.disk_wait_ms / 1000:,.1f} s" if node.disk_wait_ms else ""
+        node.disk_fault = f"{UNREADABLE_DISK}: {self._read_failure}" if self._read_failure else slow
+        if not node.disk_fault:
+            node.add_effect(Note("this node's disk is fast again"))
+        elif before.partition(":")[0] != node.disk_fault.partition(":")[0]:
+            node.warn(f"this node {node.disk_fault}")
+        self._send_heartbeat()
+
+    # ---- the disk of a primary is faulty ----
+
+    def on_heartbeat(self, beat: Heartbeat) -> None:
+        node = self._node
+        if not beat.disk_fault or node.disk_fault or self._is_comparing:
+            return
+        if any(g.primary == beat.node and g.id in node.replicas for g in node.map.groups.values()):
+            self._is_comparing = True
+            node.probe_disk(partial(self._compare, node.now_ns))
+
+    def _compare(self, began_ns: int) -> None:
+        node, self._is_comparing = self._node, False
+        needed_ms = FASTER * max((node.now_ns - began_ns) // MILLISECOND_NS, self._longest_wait_ms)
+        faulty = [(id, beat.disk_wait_ms) for id, beat in sorted(node.peers.items()) if beat.disk_fault]
+        # A disk that cannot be read has no waiting time. Any disk that works is better.
+        node.faster_than = [id for id, wait_ms in faulty if wait_ms >= needed_ms or not wait_ms]
+        self.timers.start("compared", node.now_ns + 2 * self._limit_ns)
+        if node.faster_than:
+            self._send_heartbeat()

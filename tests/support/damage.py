@@ -1,0 +1,51 @@
+"""Damage to the log of a killed node, after which SQLite opens it without complaint."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from nodes.storage.log import LOG_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+WAL = f"{LOG_NAME}-wal"
+HEADER_BYTES, PAGE_BYTES, FRAME_BYTES = 32, 4096, 24 + 4096
+
+
+def flip(path: Path, at: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)
+
+
+def _frames_of_entries(directory: Path) -> list[int]:
+    """Return the offsets of the WAL's current frames, without those that only have the table `meta`."""
+    data, meta_page = (directory / WAL).read_bytes(), (2).to_bytes(4)
+    starts = range(HEADER_BYTES, len(data) - FRAME_BYTES + 1, FRAME_BYTES)
+    return [at for at in starts if data[at + 8 : at + 16] == data[16:24] and data[at : at + 4] != meta_page]
+
+
+def _truncate(directory: Path) -> None:
+    frames = _frames_of_entries(directory)
+    os.truncate(directory / WAL, frames[len(frames) * 3 // 4])
+
+
+def hide_replica(directory: Path) -> None:
+    """Flip a bit in the number of cells of the table `replicas`, so that its only row is gone."""
+    with closing(sqlite3.connect(directory / LOG_NAME)) as db:
+        (page,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'replicas'").fetchone()
+    flip(directory / LOG_NAME, (page - 1) * PAGE_BYTES + 4)
+
+
+LOG_DAMAGE: dict[str, Callable[[Path], object]] = {
+    "bit in the WAL's header": lambda directory: flip(directory / WAL, 17),
+    "truncated WAL": _truncate,
+    "bit in the last commit": lambda directory: flip(directory / WAL, _frames_of_entries(directory)[-1] + 1000),
+    "no WAL": lambda directory: (directory / WAL).unlink(),
+}
+"""Each makes the log in a data directory forget its end."""
