@@ -210,7 +210,7 @@ class Knobs(InternalKnobs):
     cache_bytes: int = 0
     """Size of the cache (`--cache-mb`; default: a share of `memory_mb`). Other values are read from disk."""
     duckdb_memory_mb: int = 0
-    """Memory limit of DuckDB (default: a share of `memory_mb`)."""
+    """A fixed memory limit of DuckDB, which also bounds the keys (default: a growing share of `memory_mb`)."""
     flush_interval_ms: int = 4000
     """Approximate interval at which committed operations are flushed to DuckDB."""
     flush_bytes: int = 32 << 20

@@ -118,7 +118,7 @@ class Context:
         self.is_short_of_subscriptions = False
         """`Weights` sets these three fields of the heartbeat."""
         self.loads = Loads(knobs.load_window_s)
-        self.replicas = Replicas(Budget.of(knobs))
+        self.replicas = Replicas(Budget.of(knobs), self.peers)
         self.parts: dict[str, Mark] = {}
         """The parts of hand-overs on this node's disk, by name."""
         self.dropped = Dropped()

@@ -35,7 +35,7 @@ def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateSto
     yield c.QUEUE, sum([replica.log.waiting_count for replica in replicas]), ("commits",)
     yield c.CACHE_READS, sum([replica.store.operations for replica in replicas]), ()
     yield c.CACHE_MISSES, sum([replica.store.cache_misses for replica in replicas]), ()
-    yield c.INDEX_SIZE, sum([replica.store.table.index_bytes for replica in replicas]), ()
+    yield c.INDEX_SIZE, sum([replica.store.table.key_memory for replica in replicas]), ()
     yield c.CACHE_SIZE, sum([replica.store.table.cache_bytes for replica in replicas]), ()
     for replica in replicas:
         yield from _replica(replica)

@@ -146,7 +146,7 @@ class NodeMachine(Context):
         """Group -> the status and epoch that were last logged for the operator."""
         self._appended: deque[tuple[int, int, list[Replica], list[Callable[[], None]]]] = deque()
         """Appends in flight: (ticket, start time, replicas with rows in it, callbacks)."""
-        self._shared_until_ns = 0
+        self._upkeep_ns = 0
         self._logged_strains: list[str] = []
         self._logged_map = self.map
         """The map as of the last append."""
@@ -155,8 +155,8 @@ class NodeMachine(Context):
 
     def step(self, event: Event, now_ns: int) -> None:
         self.now_ns = now_ns
-        if now_ns >= self.samples.end_ns:  # heartbeats arrive all the time, so this needs no timer
-            self.samples.close(self.map, now_ns)
+        if now_ns >= self._upkeep_ns:  # heartbeats arrive all the time, so this needs no timer
+            self._keep_up()
         match event:
             case Calls():
                 self._on_calls(event)
@@ -175,7 +175,6 @@ class NodeMachine(Context):
                 self._on_stored(event)
             case Answered(ticket, result):
                 self._disk_queries.pop(ticket)(result)
-                self._share_memory()  # an index that grows has flushes, or reads pages of keys
             case machine.RowsWanted():
                 self.sql.on_rows_wanted(event)
             case _:
@@ -358,11 +357,13 @@ class NodeMachine(Context):
             return [f"this node is the primary of group {replica.id} in epoch {epoch}"]
         return [f"this node follows {log.primary} in group {replica.id}, epoch {epoch}"]
 
-    def _share_memory(self) -> None:
-        if self.now_ns >= self._shared_until_ns:
-            self._shared_until_ns = self.now_ns + SHARE_INTERVAL_NS
-            self.replicas.share_limits()
-            self._note_strains()
+    def _keep_up(self) -> None:
+        """Close the sample if it is due, and divide the memory anew."""
+        if self.now_ns >= self.samples.end_ns:
+            self.samples.close(self.map, self.now_ns)
+        self._upkeep_ns = min(self.now_ns + SHARE_INTERVAL_NS, self.samples.end_ns)
+        self.replicas.share_limits()
+        self._note_strains()
 
     def _note_strains(self) -> None:
         before, self._logged_strains = self._logged_strains, self.strains

@@ -140,6 +140,7 @@ class NodeProcess:
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
         self._state.history_ms = self._machine.limits.history_ms
+        self._state.memory.planned_mb = lambda: self._machine.replicas.duckdb_mb
         store_timeout_s = options.knobs.store_timeout_ms / 1000
         self._driver = Driver(
             self._machine,

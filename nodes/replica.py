@@ -15,7 +15,7 @@ phase 3 first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -26,6 +26,7 @@ from bus_kv.knobs import MILLISECOND_NS, TAIL_BYTES_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
+from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges, RangesChange
 from bus_kv.protocol.replies import CountPage, DeletedPage, GroupReply, ImportReply, ScanPage
 from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, ShardRequest
@@ -73,6 +74,8 @@ class Replica:
         self.shard_sizes = ShardSizes(self.store, environment.clock)
         self.copied = 0.0
         """The fraction of a snapshot that has arrived."""
+        self.key_memory_max: int | None = None
+        """See `ReplicaReport.key_memory_max`."""
         self.has_deferred = False
         """Whether the last `end_turn` has left work for `run_deferred`."""
         self.role: tuple[object, ...] = ()
@@ -88,6 +91,18 @@ class Replica:
     def resize(self, sizes: Sizes) -> None:
         """Adopt new limits."""
         self.store.sizes, self.log.entry_bytes_max = sizes, sizes.entry
+
+    def find_full_node(self, peers: Mapping[str, Heartbeat]) -> str:
+        """Return a member or a learner whose memory the group's keys exceed, or "".
+
+        The keys are counted here and not there, because a backup may lag. One that is down has to be able to return.
+        """
+        group, key_memory = self.log.group, self.store.table.key_memory
+        for node in [member.node for member in (*group.members, *group.learners)]:
+            report = self if node == self._own.node else (beat := peers.get(node)) and beat.report(self.id)
+            if report and report.key_memory_max is not None and key_memory > report.key_memory_max:
+                return node
+        return ""
 
     # ---- batches ----
 
@@ -502,10 +517,15 @@ class Replicas(dict[str, Replica]):
     end of a turn processes only the replicas that were used, so an idle group costs nothing.
     """
 
-    def __init__(self, budget: Budget) -> None:
-        self._budget = budget
+    def __init__(self, budget: Budget, peers: Mapping[str, Heartbeat]) -> None:
+        """`peers` has the newest heartbeat of each other node, and is kept current."""
+        self._budget, self._peers = budget, peers
         self.is_full = False
-        """Whether the indexes have used up their memory, so that the primaries refuse new keys."""
+        """Whether the keys have used up their memory, so that the primaries of these groups refuse new ones."""
+        self.duckdb_mb = budget.planned_duckdb_mb(0, is_complete=False)
+        """The limit that DuckDB needs for these keys. Any thread may read it."""
+        self._duckdb_index_bytes = 0
+        """The highest estimate so far. Deleted keys leave DuckDB's index late, and leave its blocks half empty."""
         self._write_limits: WriteLimits | None = None
         self.dirty: dict[str, Replica] = {}
         """The replicas that the end of this turn processes. An acknowledgement or a get that changes no more than a
@@ -530,11 +550,20 @@ class Replicas(dict[str, Replica]):
 
     def share_limits(self) -> None:
         """Divide the node's limits among the replicas. The caches get the memory that the indexes leave."""
-        index_bytes = sum([replica.store.table.index_bytes for replica in self.values()])
-        self.is_full = index_bytes > self._budget.index_bytes
+        budget, tables = self._budget, [replica.store.table for replica in self.values()]
+        index_bytes = sum([table.index().bytes for table in tables])  # `index` also adds the newest keys
+        key_memory = sum([table.key_memory for table in tables])
+        self.is_full = key_memory > budget.key_memory
+        is_complete = not any([table.unindexed for table in tables])
+        duckdb_index_bytes = max(key_memory - index_bytes, self._duckdb_index_bytes)
+        if is_complete:
+            self._duckdb_index_bytes = duckdb_index_bytes
+        self.duckdb_mb = budget.planned_duckdb_mb(duckdb_index_bytes, is_complete)
         for replica in self.values():
-            replica.store.share_with(len(self), self._budget.cache_bytes(index_bytes))
-            replica.store.is_full = self.is_full
+            store = replica.store
+            store.share_with(len(self), budget.cache_bytes(index_bytes, duckdb_index_bytes))
+            replica.key_memory_max = max(budget.key_memory - key_memory + store.table.key_memory, 0)
+            store.full_node = replica.find_full_node(self._peers)
 
     def set_write_limits(self, limits: WriteLimits | None) -> None:
         self._write_limits = limits

@@ -85,7 +85,7 @@ DATA_SIZE = Metric("bus_kv.group.size", GAUGE, "By", "size of a replica's data",
 CACHE_READS = Metric("bus_kv.cache.reads", COUNTER, "{operation}", "cache lookups")
 CACHE_MISSES = Metric("bus_kv.cache.misses", COUNTER, "{key}", "keys that had to be read from DuckDB")
 CACHE_SIZE = Metric("bus_kv.cache.size", GAUGE, "By", "size of the cached values")
-INDEX_SIZE = Metric("bus_kv.index.size", GAUGE, "By", "memory of the index of all keys")
+INDEX_SIZE = Metric("bus_kv.index.size", GAUGE, "By", "memory of all keys in the node's index and in DuckDB's")
 UNSERVED = Metric(
     "bus_kv.shards.unserved", GAUGE, "{shard}", "shards without an active primary or a majority, as seen by this node"
 )

@@ -351,6 +351,8 @@ class Lookup(DiskQuery[list[RecordRow]]):
 
 
 NEVER_MS = 2**62
+INLINE_BYTES_MAX = 4000
+"""A longer value is large, and is stored apart. DuckDB itself moves a value out of its block at 4096 bytes."""
 HEAD = struct.Struct("5q")
 """The head of a record: value length, epoch, seq, expires_at or NEVER_MS, and position in the cache or 0."""
 

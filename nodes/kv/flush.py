@@ -29,8 +29,8 @@ READS_FIRST_NS = 1000 * MILLISECOND_NS
 
 KEPT_STEPS = 4096
 """Granularity of trimming: small entries are tracked together, in about this many steps per `log_keep_bytes`."""
-FLUSH_MEMORY_SHARE = 16
-"""A flush is limited to DuckDB's memory divided by this, because writing it takes several times its size."""
+FLUSH_MEMORY_SHARE = 24
+"""A flush is limited to DuckDB's memory divided by this. It takes several times its size, beside DuckDB's index."""
 RECORDS_PER_TURN = 4000
 """Flushed records freed per turn. This exceeds the writes of a turn and takes less than a millisecond."""
 

@@ -16,17 +16,16 @@ from typing import TypeAlias
 
 from msgspec import Struct, msgpack, structs
 
-from bus_kv.core.disk import HEAD, NEVER_MS
+from bus_kv.core.disk import HEAD, INLINE_BYTES_MAX, NEVER_MS
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from nodes.memory import LARGE_BYTES, TREE_BYTES, key_memory
 
 Head: TypeAlias = tuple[int, int, int, int, int]
 """The fields of HEAD: (value length, epoch, seq, expires_at or NEVER_MS, position in the cache or 0)."""
 
 LEAF_BYTES = 288
 """Memory of a leaf and its bound, without its keys and heads."""
-KEY_BYTES = 50
-"""Approximate memory of a key in the index, beyond the length of its position."""
 RETRY_MS = 200
 """A leaf whose expired records are not deleted is due again after this long."""
 
@@ -34,6 +33,9 @@ _SIZE = HEAD.size
 _FIELDS = _SIZE // 8
 _LENGTH, _EXPIRES_AT = 0, 3
 _NOT_REFRESHED = (0, 0)
+_LARGE_EXTRA = round(LARGE_BYTES / TREE_BYTES)
+_LIST_HEADER_BYTES, _KEY_HEADER_BYTES = 3, 2
+"""What MessagePack usually adds to the keys of a leaf."""
 _encode, _decode = msgpack.Encoder().encode, msgpack.Decoder(list[bytes]).decode
 
 
@@ -43,6 +45,9 @@ class Leaf(Struct, gc=False):
     count: int
     data_bytes: int
     """The size of the keys and values, as in `Mark`."""
+    extra: int
+    """What the records take in DuckDB's indexes beyond the length of their keys, as a further length. A large value has
+    an entry of its own, and a zero byte counts twice. So does a byte 1, but it is too rare to be worth the time."""
     expires_at: int
     """The earliest time at which a record expires, or NEVER_MS."""
     refreshed: Version = _NOT_REFRESHED
@@ -50,8 +55,11 @@ class Leaf(Struct, gc=False):
 
     @classmethod
     def of(cls, keys: list[bytes], heads: bytes) -> Leaf:
-        data_bytes = sum(map(len, keys)) - PREFIX_BYTES * len(keys) + sum(_column(heads, _LENGTH))
-        return cls(_encode(keys), heads, len(keys), data_bytes, min(_column(heads, _EXPIRES_AT), default=NEVER_MS))
+        tokens, lengths = b"".join(keys), _column(heads, _LENGTH).tolist()
+        data_bytes = len(tokens) - PREFIX_BYTES * len(keys) + sum(lengths)
+        extra = tokens.count(0) + sum([_LARGE_EXTRA for n in lengths if n > INLINE_BYTES_MAX])
+        expires_at = min(_column(heads, _EXPIRES_AT), default=NEVER_MS)
+        return cls(_encode(keys), heads, len(keys), data_bytes, extra, expires_at)
 
     @property
     def keys(self) -> list[bytes]:
@@ -70,7 +78,7 @@ def _column(heads: bytes | bytearray, field: int) -> memoryview:
     return memoryview(heads).cast("q")[field::_FIELDS]
 
 
-_count_of, _data_bytes_of = attrgetter("count"), attrgetter("data_bytes")
+_count_of, _data_bytes_of, _extra_of = attrgetter("count"), attrgetter("data_bytes"), attrgetter("extra")
 
 
 class Index:
@@ -79,6 +87,8 @@ class Index:
         self._starts, self._leaves = [b""], [Leaf.of([], b"")]
         self.bytes = _memory_of(self._leaves)
         """The memory of the index."""
+        self._count = self._extra = 0
+        """The sums over all leaves."""
         self._due: list[tuple[int, bytes]] = []
         """A heap of (log time, lower bound). A leaf with TTLs has an item that is due before its first expiry."""
         self.extended: dict[bytes, int] = {}
@@ -86,6 +96,12 @@ class Index:
         due, so it is rebuilt once in a TTL, and not for each refresh."""
 
     # ---- reading ----
+
+    @property
+    def key_memory(self) -> int:
+        """The bytes that the keys take here and in DuckDB. Replicas agree on it but for a few bytes per leaf."""
+        others = (LEAF_BYTES + _LIST_HEADER_BYTES) * len(self._leaves) + (_SIZE + _KEY_HEADER_BYTES) * self._count
+        return key_memory(self._count, max(self.bytes - others, 0), self._extra)
 
     def get(self, key: bytes) -> Head | None:
         leaf = self._leaves[bisect_right(self._starts, key) - 1]
@@ -143,18 +159,23 @@ class Index:
     def _update_leaf(self, at: int, changed: Iterable[bytes], new_heads: Mapping[bytes, bytes]) -> None:
         leaf = self._leaves[at]
         keys, heads = leaf.keys, bytearray(leaf.heads)
-        data_bytes, expires_at, has_new_keys = leaf.data_bytes, leaf.expires_at, False
+        data_bytes, extra, expires_at, has_new_keys = leaf.data_bytes, 0, leaf.expires_at, False
         for key in changed:
             i, head = bisect_left(keys, key), new_heads[key]
             is_present = i < len(keys) and keys[i] == key
             if is_present:
-                data_bytes -= len(key) - PREFIX_BYTES + HEAD.unpack_from(heads, i * _SIZE)[_LENGTH]
+                data_bytes -= len(key) - PREFIX_BYTES + (length := HEAD.unpack_from(heads, i * _SIZE)[_LENGTH])
+                if length > INLINE_BYTES_MAX:
+                    extra -= _LARGE_EXTRA
             if head:
                 fields = HEAD.unpack(head)
-                data_bytes += len(key) - PREFIX_BYTES + fields[_LENGTH]
+                data_bytes += len(key) - PREFIX_BYTES + (length := fields[_LENGTH])
+                if length > INLINE_BYTES_MAX:
+                    extra += _LARGE_EXTRA
                 expires_at = min(expires_at, fields[_EXPIRES_AT])
             if is_present != bool(head):
                 keys[i : i + is_present], has_new_keys = [key] if head else [], True
+                extra += key.count(0) if head else -key.count(0)
             heads[i * _SIZE : (i + is_present) * _SIZE] = head
         packed = bytes(heads)
         if len(keys) < leaf.count and len(keys) <= self._leaf_keys_max // 4 and at + 1 < len(self._leaves):
@@ -167,7 +188,11 @@ class Index:
         if leaf.expires_at != NEVER_MS:  # the first record to expire may have gone
             expires_at = min(_column(packed, _EXPIRES_AT), default=NEVER_MS)
         packed_keys = _encode(keys) if has_new_keys else leaf.packed_keys
-        self._leaves[at] = Leaf(packed_keys, packed, len(keys), data_bytes, expires_at, leaf.refreshed)
+        self._leaves[at] = Leaf(
+            packed_keys, packed, len(keys), data_bytes, leaf.extra + extra, expires_at, leaf.refreshed
+        )
+        self._count += len(keys) - leaf.count
+        self._extra += extra
         self.bytes += len(packed_keys) + len(packed) - len(leaf.packed_keys) - len(leaf.heads)
         if expires_at < leaf.expires_at:
             self._schedule(expires_at, self._starts[at])
@@ -208,11 +233,14 @@ class Index:
         count = -(-len(keys) // self._leaf_keys_max) or 1
         cuts = [i * len(keys) // count for i in range(count + 1)]
         leaves = [Leaf.of(keys[low:high], heads[low * _SIZE : high * _SIZE]) for low, high in pairwise(cuts)]
-        refreshed = max([leaf.refreshed for leaf in self._leaves[first:end]])
+        old = self._leaves[first:end]
+        refreshed = max([leaf.refreshed for leaf in old])
         for leaf in leaves:
             leaf.refreshed = refreshed
         starts = [self._starts[first], *[keys[at] for at in cuts[1:-1]]]
-        self.bytes += _memory_of(leaves) - _memory_of(self._leaves[first:end])
+        self.bytes += _memory_of(leaves) - _memory_of(old)
+        self._count += len(keys) - sum(map(_count_of, old))
+        self._extra += sum(map(_extra_of, leaves)) - sum(map(_extra_of, old))
         self._starts[first:end], self._leaves[first:end] = starts, leaves
         for start, leaf in zip(starts, leaves, strict=True):
             self._schedule(leaf.expires_at, start)

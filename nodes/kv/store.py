@@ -164,9 +164,9 @@ class Store:
         mark = recovered.mark
         self.group, self.knobs, self.sizes = group, knobs, sizes
         self.query_disk, self._clock, self._trace = query_disk, clock, trace
-        self.table = Table(mark, Budget.of(knobs).cache_bytes(0), knobs.index_leaf_keys)
-        self.is_full = False
-        """Whether the node has no memory for new keys."""
+        self.table = Table(mark, Budget.of(knobs).cache_bytes(), knobs.index_leaf_keys)
+        self.full_node = ""
+        """A node of the group that has no memory for new keys, or empty."""
         self.limits: WriteLimits | None = None
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
@@ -314,7 +314,7 @@ class Store:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""
         epoch, first, limits = self.log.epoch, self.log.last[1] + 1, self.limits
         only_puts = batch.kinds.count(b.PUT) == len(records)
-        is_plain = only_puts and not (seen or self.locks or batch.conditions or self.is_full)
+        is_plain = only_puts and not (seen or self.locks or batch.conditions or self.full_node)
         if is_plain and not (batch.clients and has_copies(batch)) and not (limits and limits.may_refuse(batch)):
             if limits and (timed := limits.with_ttls(batch)) is not batch:
                 puts = write.evaluate_plain_puts(timed, records, epoch, first, self.log.clock_ms)
@@ -326,7 +326,7 @@ class Store:
         if is_plain and (evaluation := write.evaluate_refreshes(batch, records)):
             return evaluation
         position = epoch, first, self.log.clock_ms
-        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.is_full, limits).evaluate()
+        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.full_node, limits).evaluate()
 
     def _committed(self, keys: Sequence[bytes]) -> tuple[list[Any], bool]:
         """Return the committed record of each key (see `Table.get`), and whether all were hot."""
@@ -388,8 +388,8 @@ class Store:
         """Log the first rows of a chunk, as far as the group has their keys. Return their number. Raises BusKVError."""
         if self.flusher.is_behind:
             raise Overloaded(f"the disk of group {self.group} lags behind; send it again")
-        if self.is_full:
-            raise write.no_memory()
+        if self.full_node:
+            raise write.no_memory(self.full_node)
         own = self.ranges.committed & self.ranges.end
         record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[1] + 1)
         if record is None:

@@ -21,7 +21,8 @@ from bus_kv.protocol.batch import CREATED, DELETED, REMOVED, Version
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
-from nodes.kv.index import KEY_BYTES, Head, Index
+from nodes.kv.index import Head, Index
+from nodes.memory import key_memory
 
 Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
 """A record, with or without its value."""
@@ -94,9 +95,9 @@ class Table:
         return self._hot_bytes + self._cache.bytes
 
     @property
-    def index_bytes(self) -> int:
-        """The memory of the index, including what imported keys will take."""
-        return self._index.bytes + self._expected_bytes
+    def key_memory(self) -> int:
+        """The bytes that the keys take in the index and in DuckDB, including what imported keys will take."""
+        return self._index.key_memory + self._expected_bytes
 
     @property
     def sizes(self) -> tuple[int, int]:
@@ -265,11 +266,11 @@ class Table:
         """
         absent = self._absent.intersection(keys) if self._absent else ()
         deleted = {key: b"" for key in absent if self._index.get(key) is None}
-        total_bytes = self.index_bytes
+        total_bytes = self.key_memory
         self._index.add_missing(keys, heads)
         self._index.update(deleted)
         self._index.note_refreshed(keys, self.refreshed)
-        self._expected_bytes = max(total_bytes - self._index.bytes, 0)
+        self._expected_bytes = max(total_bytes - self._index.key_memory, 0)
         self.unindexed -= Ranges([start, end])
         if not self.unindexed:
             self._absent, self._expected_bytes = set(), 0
@@ -299,14 +300,14 @@ class Table:
 
     def forget(self, tokens: Ranges) -> None:
         """Index these tokens anew, because the disk will gain some of their keys."""
-        total_bytes = self.index_bytes
+        total_bytes = self.key_memory
         self.lose(tokens)
         self.take(tokens)
-        self._expected_bytes = max(total_bytes - self._index.bytes, 0)
+        self._expected_bytes = max(total_bytes - self._index.key_memory, 0)
 
     def expect(self, keys: int, key_bytes: int) -> None:
         """Reserve memory for keys that the index will read from disk."""
-        self._expected_bytes += keys * KEY_BYTES + key_bytes
+        self._expected_bytes += key_memory(keys, key_bytes)
 
     # ---- the flush ----
 

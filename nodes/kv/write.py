@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Record, Unread
+from bus_kv.core.disk import INLINE_BYTES_MAX, Record, Unread
 from bus_kv.errors import (
     BusKVError,
     ErrorBody,
@@ -90,19 +90,19 @@ class Evaluator:
         seen: dict[int, FirstResult | None],
         locks: LockTable,
         sizes: Sizes,
-        is_full: bool = False,
+        full_node: str = "",
         limits: WriteLimits | None = None,
     ) -> None:
         """Prepare to evaluate the batch at `position` in the log: epoch, first seq and time.
 
         `records` and `locks` are the state at that position. `seen` is the result of `DedupWindow.seen`.
-        If the node `is_full`, no key can be created.
+        If the group has a `full_node`, no key can be created, and no value can become large.
         """
         count = len(batch)
         self.batch = self._original = batch
         self.before = dict(zip(batch.keys, records, strict=True))
         self.seen, self._locks, self._sizes = seen, locks, sizes
-        self._is_full, self._limits = is_full, limits
+        self._full_node, self._limits = full_node, limits
         self.epoch, self._first, self.time_ms = position
         self.seq = self._first - 1
         self._has_copies = bool(batch.clients) and has_copies(batch)
@@ -184,7 +184,7 @@ class Evaluator:
         record = self._latest(key)
         if not self._check_condition(i, record):
             return
-        if self._is_full and record is None and kind not in (b.DELETE, b.PURGE, TOUCH):
+        if self._full_node and self._takes_memory(i, kind, record):
             self._refuse_new_key(i)
             return
         try:
@@ -212,6 +212,12 @@ class Evaluator:
             outcome = b.CREATED if record is None else b.REPLACED
         self.logged[i] = outcome
         self._set_result(i, (self.epoch, self.seq), outcome)
+
+    def _takes_memory(self, i: int, kind: int, record: Known | None) -> bool:
+        """Return whether a write adds an entry to an index: that of the keys, or that of the large values."""
+        if record is None:
+            return kind not in (b.DELETE, b.PURGE, TOUCH)
+        return kind == b.PUT and len(record[0]) <= INLINE_BYTES_MAX < len(self.batch.values[i] or b"")
 
     def _evaluate_no_write(self, i: int, kind: int) -> None:
         if kind == b.ABORT:
@@ -304,7 +310,7 @@ class Evaluator:
             return
         if step.kind == SETTLE and not self.seen:  # return the number of remaining holds
             # The writes are committed, so they apply even if max_payload, free memory or a quota has shrunk.
-            self._sizes, self._is_full, self._limits = b.Sizes(1 << 40), False, None
+            self._sizes, self._full_node, self._limits = b.Sizes(1 << 40), "", None
             self._log_room = self._reply_room = self._sizes.batch
             self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
         self._evaluate_each(digests)
@@ -487,7 +493,7 @@ class Evaluator:
         """Fail an operation without deciding it, so that it can be sent again when there is room."""
         if self._has_copies:
             del self._evaluated[self.batch.clients[i], self.batch.numbers[i]]
-        self._fail([i], no_memory())
+        self._fail([i], no_memory(self._full_node))
 
     def _fail(self, operations: Iterable[int], failure: BusKVError) -> None:
         self.failures |= dict.fromkeys(operations, failure.to_body())
@@ -581,6 +587,6 @@ def data_bytes_added(writes: Writes, before: Mapping[bytes, Known | None]) -> in
     return sum(new) - sum(old) - PREFIX_BYTES * (len(new) - len(old))
 
 
-def no_memory() -> BusKVError:
-    message = "the primary has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
+def no_memory(node: str) -> BusKVError:
+    message = f"node {node} has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
     return Overloaded(message, retriable=False)

@@ -225,6 +225,7 @@ def _report(replica: Replica, node: Context) -> ReplicaReport:
         replica.shard_sizes.report(node.map) if log.is_active else None,
         None if node.awaits_witness or amnesia else durable,
         amnesia,
+        replica.key_memory_max,
     )
 
 

@@ -50,6 +50,8 @@ class ReplicaReport:
     """The promise and the committed position on this disk. As a pair they never fall (R16). None if the replica has
     amnesia, or the node has not checked that yet."""
     amnesia: Amnesia | None = None
+    key_memory_max: Count | None = None
+    """The bytes of memory that the node's other replicas leave for the keys of this one. None in release 0.3.0."""
 
 
 @dataclass(slots=True)

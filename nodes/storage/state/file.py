@@ -1,7 +1,7 @@
 """The state file: `state.duckdb`, attached as `state` to an empty in-memory DuckDB instance.
 
 A failed write invalidates only the attachment, and reattaching replays the file's write-ahead log (WAL). The
-instance can open no other file, and its configuration is locked.
+instance can open no other file, and its configuration is locked, but for the memory limit.
 
 Only `StateFile.checkpoint` makes checkpoints, so that an interrupted one can always be undone (`Undo`).
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import threading
 from collections.abc import Callable, Iterator
@@ -65,7 +66,7 @@ Result = TypeVar("Result")
 
 
 class NoMemory(DiskFull):
-    """DuckDB ran out of memory."""
+    """DuckDB ran out of memory. If it was writing, its copy of the tables may be inconsistent until `reattach`."""
 
 
 class Invalidated(DiskError):
@@ -141,7 +142,7 @@ class StateFile:
             config={
                 # Leave half of the cores to requests.
                 "threads": max((os.cpu_count() or 1) // 2, 1),
-                "memory_limit": f"{memory_mb}MB",
+                "memory_limit": f"{memory_mb}MiB",
                 "temp_directory": str(directory / TEMPORARY_NAME),
                 "max_temp_directory_size": TEMPORARY_SIZE_MAX,
                 "checkpoint_threshold": "1TB",
@@ -157,6 +158,7 @@ class StateFile:
             instance.execute("PRAGMA disable_checkpoint_on_shutdown")
             instance.execute(self._attach_statement)
             instance.execute("SET enable_external_access = false")
+            instance.execute("SET allowed_configs = ['memory_limit', 'max_memory']")
             instance.execute("SET lock_configuration = true")
         except duckdb.Error:
             instance.close()
@@ -187,6 +189,12 @@ class StateFile:
         """Return a new connection for use by one thread."""
         with self._guard:
             return self._instance.cursor()
+
+    def limit_memory(self, memory_mb: int) -> None:
+        """Change DuckDB's limit. Any thread may call this. A limit below what DuckDB cannot evict has no effect."""
+        with self._guard, contextlib.suppress(duckdb.Error), self._instance.cursor() as db:
+            db.execute(f"SET memory_limit = '{memory_mb}MiB'")
+            self.memory_mb = memory_mb
 
     def change(self, work: Callable[[DuckDBPyConnection], LayoutChange], db: DuckDBPyConnection | None = None) -> None:
         """Run `work` and store the LayoutChange it returns in one transaction, then publish it to readers."""
@@ -527,8 +535,11 @@ def damaged(path: Path, reason: str) -> DiskError:
 
 
 _CORRUPT = ("Corrupt database file", "computed checksum", "Could not read enough bytes")
-_NO_MEMORY = ("failed to pin block", "failed to allocate data")
-"""Messages of a commit that ran out of memory. It does not raise OutOfMemoryException."""
+_NO_MEMORY = re.compile(
+    "out of memory|(failed to|could not|cannot) (pin|allocate|offload)|allocation failure|bad_alloc", re.IGNORECASE
+)
+"""A commit, a checkpoint and the replay of the WAL keep only the message of an OutOfMemoryException."""
+_UNREADABLE = (duckdb.IOException, duckdb.SerializationException, duckdb.CatalogException)
 _FULL = ("No space left on device", "Disk quota exceeded", "File too large")
 
 
@@ -537,15 +548,21 @@ def explain(path: Path, error: Exception) -> DiskError:
     text = first_line(error)
     if any(sign in str(error) for sign in _FULL):
         return DiskFull(f"no space left for {path}")
-    if isinstance(error, duckdb.OutOfMemoryException) or any(n in text for n in _NO_MEMORY):
-        return NoMemory(f"not enough memory to write {path}: {text}")
+    if is_out_of_memory(error):
+        return NoMemory(f"not enough memory for {path}: {text}; raise --memory-mb")
     if isinstance(error, duckdb.FatalException) or "has been invalidated" in str(error):
         return Invalidated(f"the state {path} failed: {text}")
     if isinstance(error, OSError):
         return DiskError(f"{path} cannot be used: {error.strerror or error}")
     if "Could not set lock" in text:
         return DiskError(f"{path} is in use by another process; stop it")
-    return damaged(path, text)
+    if is_corruption(error) or isinstance(error, _UNREADABLE) or "replaying WAL" in text:
+        return damaged(path, text)
+    return DiskError(f"the state {path} failed ({text}); restart the node, and if it fails again, with --rebuild")
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    return isinstance(error, duckdb.OutOfMemoryException) or bool(_NO_MEMORY.search(str(error)))
 
 
 def is_corruption(error: Exception) -> bool:

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import Flush, Load, Mark
+from bus_kv.core.disk import INLINE_BYTES_MAX, Flush, Load, Mark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor, split_context
@@ -41,7 +41,7 @@ from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
 from nodes.storage.state.layout import Scope, StateSegment, records_in
 from nodes.storage.state.purges import MAY_BE_PURGED, add_tombstones
 from nodes.storage.state.snapshot import decode_chunk
-from nodes.storage.state.values import INLINE, INLINE_BYTES_MAX, store_large
+from nodes.storage.state.values import INLINE, store_large
 
 PIECE_ROWS = 4096
 """Operations converted at once. This holds the GIL for about 300 us."""

@@ -16,7 +16,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core import disk
-from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
+from bus_kv.knobs import KEY_BYTES_MAX, LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
@@ -50,6 +50,8 @@ SELECT {once} client, first, numbers, indexes, outcomes, digests, epoch, first_s
 """
 """Only the last join decides. It compares a row with each span of its client, so most rows are ruled out before."""
 SECTION_KEYS, SECTIONS_MAX = 250_000, 8
+SECTION_MEMORY_SHARE = 16
+"""The keys of a section take at most DuckDB's memory divided by this, because sorting takes several times that."""
 SAMPLE_KEYS = 2000
 """Keys from which the ends of the sections are estimated."""
 
@@ -97,7 +99,7 @@ class Reader:
         """The scope of the current query's group."""
         self._walks: dict[str, _Walk] = {}
         self._walk_numbers = count(1)
-        self._lookup_keys = min(file.memory_mb // 2, LOOKUP_KEYS_MAX)
+        self._lookup_keys = min(file.memory_mb // 3, LOOKUP_KEYS_MAX)
 
     def read(self, query: disk.PointQuery) -> disk.Answered:
         """Execute a query. Raises duckdb.Error.
@@ -244,8 +246,10 @@ class Reader:
 
     def _section_ends(self, query: disk.KeysIn) -> list[bytes]:
         """Return tokens that divide the keys of a walk about evenly. Each section costs a scan, so there are few."""
-        records, keys = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Mark()).keys
-        sections, ends = min(keys // SECTION_KEYS + 1, SECTIONS_MAX), None
+        records, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Mark())
+        keys, key_mb_max = mark.keys, min(mark.data_bytes, mark.keys * KEY_BYTES_MAX) >> 20
+        by_size = key_mb_max * SECTION_MEMORY_SHARE // self.file.memory_mb
+        sections, ends = min(max(keys // SECTION_KEYS, by_size) + 1, SECTIONS_MAX), None
         if records and sections > 1:
             sample = (
                 f"SELECT key FROM {records} WHERE hash(key) % {keys // SAMPLE_KEYS + 1} = 0 AND {within(query.ranges)}"

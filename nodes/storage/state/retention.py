@@ -1,4 +1,4 @@
-"""Retention deletes history by age and size, and requests once they leave the deduplication window.
+"""Retention deletes history by age, size and memory, and requests once they leave the deduplication window.
 
 Ages are measured in log time, so a paused node deletes no request whose repeat must still get its first result (R6).
 
@@ -16,6 +16,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
+from nodes.memory import Budget
 from nodes.storage.schema import HISTORY, REQUEST_KEY, scalar, within
 from nodes.storage.state.changes import note_forgotten
 from nodes.storage.state.file import LayoutChange, StateFile, recount_lots
@@ -33,6 +34,13 @@ SELECT lot FROM (
 ) QUALIFY bool_or(is_due) OVER (PARTITION BY series ORDER BY lot DESC)
 """
 """A flush's lot is dropped with all earlier lots of its group, because log time may have been set back."""
+_CROWDED_MS = """
+SELECT max(time_ms) FROM (
+    SELECT time_ms, sum(count(*)) OVER (ORDER BY time_ms DESC) AS later
+    FROM state.large ASOF JOIN state.lots ON large.epoch = lots.epoch AND large.seq > lots.seq GROUP BY time_ms
+) WHERE later > {}
+"""
+"""The time of the newest lot after which more than this many of the stored large values were written."""
 _RAISE_FLOORS = """
 INSERT INTO state.clients {}
 ON CONFLICT (owner, client) DO UPDATE SET
@@ -99,13 +107,19 @@ class Retention:
         return LayoutChange(layout)
 
     def _forget_history(self, file: StateFile, keep_ms: int, db: DuckDBPyConnection) -> None:
-        oldest_ms, is_kept = _now_ms(file) - keep_ms, _is_loading(file)
+        oldest_ms, is_kept = max(_now_ms(file) - keep_ms, self._crowded_ms(db)), _is_loading(file)
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self._knobs.oplog_keep_mb * 2**20}
         is_dropped = f"lot IN ({_DROPPED_LOTS}) AND NOT {is_kept}"
         is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
         for condition, parameters in ((is_dropped, kept), (is_old, {})):
             _delete_history(db, file, condition, parameters)
         db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
+
+    def _crowded_ms(self, db: DuckDBPyConnection) -> int:
+        """Return the time before which history has to go, because DuckDB's index has each large value in memory."""
+        count_max = Budget.of(self._knobs).large_versions
+        is_crowded = scalar(db, "SELECT count(*) FROM state.large") > count_max
+        return (is_crowded and scalar(db, _CROWDED_MS.format(count_max))) or 0
 
     def _forget_requests(self, file: StateFile, db: DuckDBPyConnection) -> Layout:
         """Delete the requests that have left the window of every owner that knows them, and raise those floors."""

@@ -46,9 +46,11 @@ from nodes.storage.state.file import (
     first_line,
     is_bad_input,
     is_corruption,
+    is_out_of_memory,
 )
 from nodes.storage.state.flush import FlushWriter
 from nodes.storage.state.history import list_keys
+from nodes.storage.state.memory import MemoryLimit
 from nodes.storage.state.purges import Eraser
 from nodes.storage.state.queries import Reader, clients_of, unreadable
 from nodes.storage.state.read_transactions import SqlReads
@@ -120,7 +122,8 @@ class StateStore:
     def __init__(self, directory: Path, incarnation: str, knobs: Knobs, can_replay: CanReplay | None) -> None:
         """Open the file. Raises DiskError if it is damaged, belongs to another log, or still has format 1."""
         budget = Budget.of(knobs)
-        self._file = StateFile(directory, incarnation, budget.duckdb_mb, can_replay)
+        self.memory = MemoryLimit(budget)
+        self._file = self._open(directory, incarnation, can_replay)
         self.path = self._file.path
         self.flushes, self.checkpoints = Durations(), Durations()
         self._clock = Clock()
@@ -167,6 +170,14 @@ class StateStore:
             *[("state_answer_sqls", self._serve_sql)] * SQL_THREADS,
         ]
         self._threads = [NamedThread(target=work, name=name, daemon=True) for name, work in works]
+
+    def _open(self, directory: Path, incarnation: str, can_replay: CanReplay | None) -> StateFile:
+        while True:
+            try:
+                return StateFile(directory, incarnation, self.memory.mb, can_replay)
+            except NoMemory:
+                if not self.memory.grow():
+                    raise
 
     # ---- recovery, before `start` ----
 
@@ -291,6 +302,8 @@ class StateStore:
                 self._on_failure(explain(self.path, error))
             elif os.strerror(errno.EIO) in str(error):
                 self._on_event(ReadFailed(first_line(error)))
+            elif is_out_of_memory(error) and isinstance(query, disk.PointQuery) and self._grow_memory():
+                return self._execute(query, read)
             return query.answer(unreadable(first_line(error)))
         except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("a query of the state failed")
@@ -302,6 +315,8 @@ class StateStore:
         try:
             while not self._closing.is_set():
                 effect = self._take(self._flushes, self._idle_s())
+                if (memory_mb := self.memory.mb) != self._file.memory_mb:
+                    self._file.limit_memory(memory_mb)
                 if effect is not None:
                     began_ns = self._clock.now_ns()
                     result = self._write_until_done(effect)
@@ -433,14 +448,24 @@ class StateStore:
         """Prepare a retry. Return the reason to wait for space or memory, or "" to retry now. Raises DiskError."""
         problem = explain(self.path, error)
         if isinstance(problem, NoMemory):
-            self._checkpoint()  # lets DuckDB evict rows from memory
-        if isinstance(problem, DiskFull):  # NoMemory is one too
+            has_grown = self._grow_memory()
+            # DuckDB may not have undone the transaction. A retry would conflict with it, and a checkpoint keep it.
+            self._reattach()
+            self._checkpoint()  # frees the rows and the index in memory
+            return "" if has_grown else str(problem)
+        if isinstance(problem, DiskFull):
             return str(problem)
         if isinstance(problem, Invalidated):
             log.warning("%s; reopening it", problem)
             self._reattach()
             return ""
         raise problem
+
+    def _grow_memory(self) -> bool:
+        """Give DuckDB more memory. Return False if there is none."""
+        if has_grown := self.memory.grow():
+            self._file.limit_memory(self.memory.mb)
+        return has_grown
 
     def _wait(self) -> None:
         if self._closing.wait(STALL_RETRY_S):
@@ -455,7 +480,8 @@ class StateStore:
             except duckdb.ResourceInUseException:
                 self._wait()
             except (duckdb.Error, OSError) as error:
-                raise explain(self.path, error) from None
+                if not (is_out_of_memory(error) and self._grow_memory()):
+                    raise explain(self.path, error) from None
         raise DiskError(f"{self.path} is held by a stuck query; restart the node")
 
     # ---- maintenance ----
@@ -548,6 +574,8 @@ class StateStore:
             if is_corruption(error):
                 raise explain(self.path, error) from None
             self._note_failure("the checkpoint", first_line(error))
+            if is_out_of_memory(error):
+                self._grow_memory()
             self._reattach()
         else:
             ended_ns = self._clock.now_ns()

@@ -16,14 +16,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
+from bus_kv.core.disk import INLINE_BYTES_MAX
 from bus_kv.protocol.batch import DELETE, EXPIRE, PURGE
 from nodes.storage.schema import scalar
 
 Version: TypeAlias = tuple[bytes, int, int]
 """(token, epoch, seq)."""
 
-INLINE_BYTES_MAX = 4000
-"""A longer value is large. DuckDB itself moves a value out of its block at 4096 bytes."""
 PIECE_BYTES = 1000
 BATCH_BYTES = 8 << 20
 """Size of the values that one statement reads."""

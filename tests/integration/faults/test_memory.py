@@ -8,7 +8,7 @@ import pytest
 
 import bus_kv
 from bus_kv.errors import Overloaded
-from bus_kv.knobs import MEMORY_MB_MIN, Knobs
+from bus_kv.knobs import KEY_BYTES_MAX, MEMORY_MB_MIN, Knobs
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S
 
@@ -17,31 +17,41 @@ SQL_TIMEOUT_MS = 60_000
 PATIENT = Knobs(client_timeout_s=DEADLINE_S, sql_timeout_ms=SQL_TIMEOUT_MS)
 
 
-async def test_a_full_index_refuses_only_new_keys_until_some_are_deleted(nats_url: str, tmp_path: Path) -> None:
+async def test_a_full_node_refuses_only_new_keys_until_some_are_deleted(nats_url: str, tmp_path: Path) -> None:
+    """Random keys share no prefix, so they take the most memory in DuckDB, and any write loads its whole index."""
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, memory_mb=MEMORY_MB_MIN) as cluster,
         bus_kv.connect(nats_url, root=cluster.root, knobs=PATIENT) as db,
     ):
+        keys: list[bytes] = []
 
         async def is_reported() -> bool:
             return any("n1 has no memory for new keys" in reason for reason in (await db.health()).reasons)
 
         async def fill() -> None:
-            for number in range(200):
-                await db.put_many({f"{number:03}/{i}".ljust(1000): "" for i in range(1000)})
+            for _ in range(200):
+                new = [os.urandom(KEY_BYTES_MAX) for _ in range(100)]
+                await db.put_many(dict.fromkeys(new, ""))
+                keys.extend(new)
 
         async def has_room() -> bool:
             return not await is_reported()
 
-        await db.put("old", "1")
-        with pytest.raises(Overloaded, match="--memory-mb"):
+        with pytest.raises(Overloaded, match=r"n1 has no memory .* --memory-mb"):
             await fill()
         await until(is_reported)
-        await db.put("old", "2")
-        assert (await db.get("old")).text == "2"
-        await db.delete_prefix("0")
+        await db.put_many(dict.fromkeys(keys[1::16], "2"))
+        cluster.restart("n1")
+        await db.count()
+        await until(is_reported)
+        assert (await db.get(keys[1])).text == "2"
+        await db.delete_many(keys[::16])
+        await db.put_many(dict.fromkeys(keys[2::16], ""), ttl_ms=1)
         await until(has_room)
         await db.put("new", "1")
+        code, log = await cluster.stop("n1")
+        assert code == 0
+        assert "ran out of memory" not in log, "the plan suffices"
 
 
 async def test_values_of_a_megabyte_survive_checkpoints_and_a_crash(nats_url: str, tmp_path: Path) -> None:

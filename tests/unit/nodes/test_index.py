@@ -15,7 +15,7 @@ END = b"\xff"
 
 
 def key_of(number: int) -> bytes:
-    return b"....%04d" % number
+    return b"..\0\1%04d" % number
 
 
 def index_of(heads: dict[bytes, Head], leaf_keys_max: int = 4) -> Index:
@@ -30,7 +30,7 @@ def test_the_index_agrees_with_a_sorted_dictionary(seed: int, leaf_keys_max: int
     pick, index, model = random.Random(seed), Index(leaf_keys_max), dict[bytes, Head]()
 
     def head() -> Head:
-        return pick.randrange(100), 1, pick.randrange(2**40), pick.choice([NEVER_MS, pick.randrange(1, 1000)]), 0
+        return pick.randrange(8000), 1, pick.randrange(2**40), pick.choice([NEVER_MS, pick.randrange(1, 1000)]), 0
 
     for _ in range(150):
         start, end = map(key_of, sorted(pick.sample(range(400), 2)))
@@ -56,6 +56,8 @@ def test_the_index_agrees_with_a_sorted_dictionary(seed: int, leaf_keys_max: int
         assert index.sizes(start, end) == (len(inside), sum(len(key) - PREFIX_BYTES + own[0] for key, own in inside))
         assert index.middle(start, end) == (inside[len(inside) // 2][0] if len(inside) > 1 else None)
         assert index.next_expiry_ms <= min([own[3] for own in model.values()], default=NEVER_MS)
+    expected = index_of(model, 1000).key_memory
+    assert expected - 6 * len([*index.leaves(b"", END)]) <= index.key_memory <= expected + 6, "the leaves hardly matter"
     assert sorted(index.take_expired(500, 10**6)) == sorted(key for key, own in model.items() if own[3] <= 500)
 
 

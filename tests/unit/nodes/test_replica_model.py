@@ -577,11 +577,11 @@ def test_a_lookup_that_waited_before_an_import_does_not_hide_its_key() -> None:
 def test_imported_keys_count_towards_the_memory_of_the_index_at_once() -> None:
     machine = rig(flush_bytes=1 << 20)
     for name in (b"a", b"b"):
-        before = machine.replica.store.table.index_bytes
+        before = machine.replica.store.table.key_memory
         machine.import_rows({name * 4000: b""})
-        assert machine.replica.store.table.index_bytes > before + 4000
+        assert machine.replica.store.table.key_memory > before + 10_000
         machine.wait_for_the_disk()
-        assert machine.replica.store.table.index_bytes < before + 5000
+        assert machine.replica.store.table.key_memory < before + 11_000
 
 
 def test_runs_read_before_a_flush_are_not_used_after_it() -> None:

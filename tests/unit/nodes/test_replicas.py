@@ -32,7 +32,7 @@ def trio() -> Trio:
 
 def reading(trio: Trio) -> Replicas:
     """Return the replicas of n1 after a turn with a get of a key that may be on disk."""
-    replica, replicas = trio.nodes["n1"].replica, Replicas(Budget.of(Knobs()))
+    replica, replicas = trio.nodes["n1"].replica, Replicas(Budget.of(Knobs()), {})
     replica.store.table.unindexed = ALL_TOKENS
     replicas.put(replica)
     trio.get("n1", b"k")
@@ -103,6 +103,6 @@ def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> Non
     backup.end_turn()
     assert (log.applied_seq, log.commit_seq, backup.has_deferred) == (before, before + 2, False)
     assert backup.next_deadline_ns() <= trio.now_ns + APPLY_NS
-    replicas = Replicas(Budget.of(Knobs()))
+    replicas = Replicas(Budget.of(Knobs()), {})
     replicas.put(backup)
     assert [*backup.store.table.hot.values()] == [(b"2", 1, before + 2, None)]

@@ -510,12 +510,22 @@ def test_a_wal_without_its_file_is_refused(stopped: Path) -> None:
         duckdb.TransactionException(
             "TransactionContext Error: Failed to commit: failed to pin block of size 256.0 KiB"
         ),
+        duckdb.TransactionException("Failed to commit: could not allocate block of size 256.0 KiB (63.9 MiB/63.8 MiB)"),
+        duckdb.FatalException("Failed to create checkpoint because of error: Allocation failure"),
+        duckdb.IOException("Failure while replaying WAL file:\nOut of Memory Error: failed to offload data block"),
+        duckdb.Error("std::bad_alloc"),
     ],
 )
 def test_lack_of_memory_is_not_reported_as_damage(tmp_path: Path, error: duckdb.Error) -> None:
     problem = explain(tmp_path / FILE, error)
     assert isinstance(problem, DiskFull)
     assert "not enough memory" in str(problem)
+
+
+def test_an_unknown_error_is_not_reported_as_damage(tmp_path: Path) -> None:
+    message = str(explain(tmp_path / FILE, duckdb.TransactionException("Conflict on tuple deletion!")))
+    assert "damaged" not in message
+    assert "restart the node" in message
 
 
 def test_the_state_of_another_log_is_refused(stopped: Path) -> None:

@@ -12,16 +12,18 @@ import duckdb
 import pyarrow.parquet as pq
 import pytest
 
-from bus_kv.core.disk import ChangesRead, Drop, HistoryOf, SaveRecords
+from bus_kv.core.disk import INLINE_BYTES_MAX, ChangesRead, Drop, HistoryOf, SaveRecords
+from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from nodes.memory import Budget
 from nodes.storage.state import history, store, values
 from tests.support import state as support
 from tests.support.maps import WHOLE
 from tests.support.slow import slow
 from tests.support.state import RandomWriter, State, Writer, puts, tokens, transfer
 
-SIZES = (0, 3, values.INLINE_BYTES_MAX, values.INLINE_BYTES_MAX + 1, 5 * values.PIECE_BYTES, 70_001)
+SIZES = (0, 3, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 5 * values.PIECE_BYTES, 70_001)
 MB = 1_000_000
 
 
@@ -88,7 +90,7 @@ def test_values_of_any_size_are_read_back_and_copied(tmp_path: Path) -> None:
         transfer(source, target, writer.on_disk.mark, chunk_bytes=500_000)
         assert_every_read_agrees(target, writer)
         # A record and its oplog row share the value.
-        large = [len(row[5]) for row in writer.on_disk.oplog if len(row[5] or b"") > values.INLINE_BYTES_MAX]
+        large = [len(row[5]) for row in writer.on_disk.oplog if len(row[5] or b"") > INLINE_BYTES_MAX]
         for state in (source, target):
             assert state.fetch("SELECT sum(octet_length(piece)) FROM state.pieces") == [(sum(large),)]
 
@@ -108,6 +110,24 @@ def test_a_large_value_is_deleted_with_its_last_row(tmp_path: Path) -> None:
         assert state.fetch("SELECT count(*) FROM (SELECT 1 FROM state.large UNION ALL SELECT 1 FROM state.pieces)") == [
             (0,)
         ]
+
+
+@pytest.mark.usefixtures("hurried")
+def test_history_keeps_only_as_many_large_values_as_memory_allows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodes.memory.LARGE_BYTES", 400_000)
+    count_max = Budget.of(Knobs(memory_mb=512)).large_versions
+    state, writer = State(tmp_path, memory_mb=512), Writer()
+    keys = tokens(*[b"%d" % i for i in range(10)])
+    with closing(state.store):
+        for time_ms in range(1000, 1008):
+            state.ask(writer.flush(puts(keys, b"%d" % time_ms * 2000), time_ms=time_ms))
+        for time_ms in range(1008, 1011):
+            state.ask(writer.flush(puts(tokens(b"small")), time_ms=time_ms))
+        ((stored,),) = state.fetch("SELECT count(*) FROM state.large")
+        assert count_max <= stored <= count_max + 2 * len(keys) < 8 * len(keys)
+        assert [value for *_, value in versions(state, keys[0])][:2] == [b"1007" * 2000, b"1006" * 2000]
 
 
 def written_bytes() -> int:
