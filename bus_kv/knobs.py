@@ -171,6 +171,8 @@ class Knobs(InternalKnobs):
     """A node reports its disk as slow when a write to its log has waited this long. Its primaries then move."""
     lease_s: float = 3.0
     """A standby coordinator takes over when the lease has not changed for this long."""
+    separate_after_s: float = 10.0
+    """How long the leader of the map's stream or the active coordinator shares a primary's machine before it moves."""
     restart_wait_s: float = 300.0
     """After an orderly shutdown, how long a node's groups wait for it before they copy their data to a spare node."""
     refill_wait_s: float = 10.0

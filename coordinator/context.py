@@ -8,7 +8,7 @@ from itertools import count
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Effect, StoreCas, Stored, StoreGet, Warn
+from bus_kv.core.machine import Effect, StoreCas, Stored, StoreGet, StoreStepDown, Warn
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError
@@ -33,6 +33,8 @@ class CoordinatorConfig:
     """The system clock in milliseconds (default: the machine's time)."""
     max_payload_bytes: int = 1 << 20
     release: str = ""
+    machines: Callable[[], list[str]] = list
+    """Returns the machines whose loss silences this coordinator."""
 
 
 class CoordinatorContext:
@@ -69,7 +71,7 @@ class CoordinatorContext:
         if failure not in (None, before):
             self.add_effect(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
 
-    def ask_store(self, request: StoreGet | StoreCas, on_done: Callable[[Stored], None]) -> None:
+    def ask_store(self, request: StoreGet | StoreCas | StoreStepDown, on_done: Callable[[Stored], None]) -> None:
         """Send a request to the store under a new correlation. The store's driver always reports an outcome."""
         request.correlation = self.next_correlation()
         self.store_calls[request.correlation] = on_done

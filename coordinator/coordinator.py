@@ -38,6 +38,7 @@ from coordinator.groups.failover import Failovers, groups_below_floor, next_grou
 from coordinator.groups.roles import new_epochs, with_write_quorums
 from coordinator.groups.witness import Witness
 from coordinator.lease import Lease
+from coordinator.placement import Placement
 from coordinator.shards.hand_over import HandOverDriver, with_finished_hand_overs, with_shard_moves
 from coordinator.shards.layout import first_layout
 from coordinator.shards.ranges import RangeOrders, with_confirmed_ranges, without_unused
@@ -67,6 +68,7 @@ class CoordinatorMachine:
         self.endpoint = Endpoint()
         self._coordinators = Coordinators(context)
         self.lease = Lease(context, nonce, self._coordinators.heard_ns)
+        self._placement = Placement(context, self.lease, self._coordinators)
         self.operations = Operations()
         self._detector = Detector(knobs, settings_of(ShardMap(), knobs))
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
@@ -120,8 +122,15 @@ class CoordinatorMachine:
         self.lease.release()
         self._coordinators.beat(leaving=True)
 
-    def reconnected(self, now_ns: int) -> None:
-        self._detector.on_resume(now_ns)
+    def reconnected(self, now_ns: int, *, has_moved: bool = False) -> None:
+        """With `has_moved`, only one NATS server was lost. Its machine may have had a primary, so do not wait."""
+        self._context.now_ns = now_ns
+        self._detector.on_resume(now_ns, has_moved=has_moved)
+        if has_moved:  # the requests in flight are lost
+            self._detector.on_server_lost(self.config.id, now_ns)
+            self.lease.refresh()
+            if self._store_pending:
+                self._read_map()
 
     def set_max_payload(self, limit_bytes: int) -> None:
         """Adopt the limit of this coordinator's connection. The map must also fit into a reply of every node."""
@@ -171,7 +180,10 @@ class CoordinatorMachine:
             case "heartbeat":
                 self._monitor.on_heartbeat(decode_heartbeat(message.body))
             case "coordinator":
-                self._coordinators.on_heartbeat(decode_coordinator_beat(message.body))
+                beat = decode_coordinator_beat(message.body)
+                self._coordinators.on_heartbeat(beat)
+                if beat.successor == self.config.id and not self.lease.active:
+                    self.lease.refresh()
             case "admin":
                 self._on_admin(message)
             case "failover" | "operation":
@@ -370,6 +382,7 @@ class CoordinatorMachine:
         below = groups_below_floor(self.map, self._view) if self.map else []
         self._view.work.delays.observe("below floor", below, self.knobs.refill_wait_s)
         self._coordinators.on_tick()
+        self._placement.on_tick(is_busy=bool(self._detector.suspicions or self._wanted or self.has_admin_requests))
 
     def _poll_nodes(self) -> None:
         context = self._context

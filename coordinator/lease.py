@@ -57,7 +57,8 @@ class Lease:
         self._last, self._answered_ns = stored, now_ns
         self._context.view.store_servers = stored.servers or self._context.view.store_servers
         self.active = record.get("nonce") == self._nonce
-        if not self.active and (not holder or now_ns - self._changed_ns >= self._lease_ns):
+        is_free = not holder and record.get("successor") in (None, self._context.config.id)
+        if not self.active and (is_free or now_ns - self._changed_ns >= self._lease_ns):
             self._send(is_write=True)
         else:
             self._context.note_store(KEY, None)
@@ -77,6 +78,14 @@ class Lease:
         if self.active:
             self.active = False
             self._store(self._context.next_correlation(), holder="")
+
+    def hand_over(self, successor: str, on_released: Callable[[], None]) -> None:
+        """Release the lease for one standby. If that does not take it within `lease_s`, any coordinator may."""
+        assert self.active
+        assert not self.pending, "the revision is known"
+        self.active, self.deadline_ns = False, self._context.now_ns + self._lease_ns // 3
+        record = {"holder": "", "successor": successor, "count": self._renewals}
+        self._context.ask_store(StoreCas(0, KEY, self._last.revision, record), lambda _: on_released())
 
     def _store(self, correlation: int, holder: str) -> None:
         record = {"holder": holder, "nonce": self._nonce, "count": self._renewals}

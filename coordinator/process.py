@@ -38,7 +38,7 @@ REPLICAS_CHECK_S = 3600.0
 async def serve_coordinator(options: ServerOptions, stop: asyncio.Event) -> int:
     """Run a coordinator until `stop`. Raises ProcessError, BusUnreachable, CredentialsRefused and BusError."""
     log.info("bus_kv %s: coordinator %s", bus_kv.__version__, options.id)
-    bus = NatsBus(options.connection)
+    bus = NatsBus(options.connection, awaits_requests=True)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(bus.close)
         if not await unless_stopped(bus.open(), stop):
@@ -55,7 +55,13 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
         return 0
     await check_cluster_format(store)
     config = CoordinatorConfig(
-        options.id, subjects, lambda: secrets.token_hex(8), system_ms, bus.max_payload_bytes, bus_kv.__version__
+        options.id,
+        subjects,
+        lambda: secrets.token_hex(8),
+        system_ms,
+        bus.max_payload_bytes,
+        bus_kv.__version__,
+        partial(bus.machines, options.machine),
     )
     machine = CoordinatorMachine(config, options.knobs)
     source = Source("bus_kv-coordinator", options.id, bus_kv.__version__)
@@ -88,7 +94,7 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
     driver.wake()
 
     def reconnected() -> None:
-        machine.reconnected(clock.now_ns())
+        machine.reconnected(clock.now_ns(), has_moved=bus.has_moved)
         driver.wake()
         # The event stream is usually in memory, so it must be created again if NATS has restarted.
         replays[:] = [t for t in replays if not t.done()]

@@ -114,6 +114,9 @@ class Delays:
     def allows(self, action: Action, shard: str) -> bool:
         return (action, shard) not in self._blocked_ns
 
+    def blocks_any(self, action: Action) -> bool:
+        return any(blocked == action for blocked, _ in self._blocked_ns)
+
 
 @dataclass(slots=True)
 class Average:
@@ -224,6 +227,8 @@ class Observations:
     store_failures: dict[str, str] = field(default_factory=dict)
     """Key in the store -> why its last use has failed."""
     store_servers: StoreServers | None = None
+    step_down_failure: str | None = None
+    """Why the leader of the map's stream is still on the machine of a primary."""
     down: set[str] = field(default_factory=set)
     """Nodes that the detector has declared down."""
     on_probation: set[str] = field(default_factory=set)

@@ -65,6 +65,7 @@ def _options(arguments: argparse.Namespace) -> NodeOptions:
         server.connection,
         knobs,
         server.metrics_port,
+        server.machine,
         data=arguments.data,
         zone=str(zone) if zone else None,
         weight=arguments.weight,

@@ -59,6 +59,10 @@ class NodeConfig:
     """Returns `Heartbeat.disk`."""
     usage: Callable[[], Mapping[str, object]] = dict
     """Returns the process's use of CPU, memory and disk, for the verb `samples`."""
+    machines: Callable[[], list[str]] = list
+    """Returns `Heartbeat.machines`."""
+    server: Callable[[], str] = str
+    """Returns `Heartbeat.server`."""
     forbidden: Callable[[], str] = str
     """Returns `Heartbeat.forbidden`."""
     is_connected: Callable[[], bool] = lambda: True

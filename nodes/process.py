@@ -82,8 +82,8 @@ class NodeProcess:
         self._options, self._log, self._state = options, node_log, state
         self._subjects = Subjects(options.connection.root)
         self._clock = Clock()
-        self._bus = NatsBus(options.connection, self._on_reconnected)
-        self._requests = NatsBus(options.connection)
+        self._bus = NatsBus(options.connection, self._on_reconnected, awaits_requests=True)
+        self._requests = NatsBus(options.connection, awaits_requests=True)
         """Separate connection for client requests, so they cannot delay messages between servers."""
         self._metadata = {"node": options.id, "root": self._subjects.root}
         """What service discovery shows."""
@@ -134,6 +134,8 @@ class NodeProcess:
             cpu=CpuMeter().read,
             disk=lambda: disk_fraction(options.data, self._state.reusable_bytes),
             usage=lambda: {**usage(options.data), "nats": self._bus.peer()},
+            machines=partial(self._bus.machines, options.machine),
+            server=lambda: self._bus.server_name,
             forbidden=lambda: self._bus.forbidden() or self._requests.forbidden(),
             is_connected=lambda: self._bus.is_connected and self._requests.is_connected,
         )

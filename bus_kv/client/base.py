@@ -266,7 +266,7 @@ class ClientBase(Administration):
     def _on_restored(self) -> None:
         """Read the map after a reconnect, because change events may have been lost."""
         if not self._closed:
-            self._session.fetch_map(self._clock.now_ns())
+            self._session.reconnected(self._clock.now_ns(), has_moved=self._bus.has_moved)
             self._driver.wake()
 
     def _on_closed(self) -> None:

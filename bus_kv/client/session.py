@@ -29,7 +29,7 @@ from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
-from bus_kv.routing.router import UNREADABLE, Router, too_large
+from bus_kv.routing.router import MAP_LAG_NS, UNREADABLE, Router, too_large
 from bus_kv.subjects import Subjects
 
 TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
@@ -87,6 +87,7 @@ class Session(Router):
         """Correlation of the map read in flight; -1 during the pause after a failed one."""
         self._map_retry_ns = 0
         self._accepts_cached_map = False
+        self._is_map_request_lost = False
         self._store_asked_ns = self._store_read_ns = -1
         """The times up to which the read in flight, and the last completed one, return all changes of the map."""
 
@@ -295,6 +296,7 @@ class Session(Router):
 
     def on_deadline(self, now_ns: int) -> None:
         if self._map_request is not None and self._map_retry_ns <= now_ns:
+            self._is_map_request_lost = self._map_request != -1
             self._map_request, self._accepts_cached_map = None, True
             self.fetch_map(now_ns)
         super().on_deadline(now_ns)
@@ -314,8 +316,31 @@ class Session(Router):
         if self._map_request is None:
             body = encode_cbor({"cached": True} if self._accepts_cached_map else {})
             self._store_asked_ns = self._store_read_ns if self._accepts_cached_map else now_ns
-            self._map_request = self._request(self._verb_subject("map", "", body), body)
+            self._map_request = self._request(self._verb_subject("map", self._map_source(now_ns), body), body)
             self._map_retry_ns = now_ns + self._knobs.client_attempt_ms * MILLISECOND_NS // 2
+
+    def _map_source(self, now_ns: int) -> str:
+        """Return the node to ask for the map, or "" for any. After a silence, NATS might choose a lost one."""
+        if self.map is None or not (self._is_map_request_lost or any([p.is_silent for p in self.peers.values()])):
+            return ""
+        return next(iter(self.peers.select(self.map.nodes.values(), b"", 1, now_ns)), "")
+
+    def reconnected(self, now_ns: int, *, has_moved: bool = False) -> None:
+        """Read the map, because its events and a read in flight may have been lost.
+
+        With `has_moved`, only one NATS server was lost and the nodes are there. So also repeat what it may have held.
+        """
+        self._map_request, self._is_map_request_lost = None, True
+        self.fetch_map(now_ns)
+        if not has_moved:
+            return
+        for pending in self._pending_batches():
+            if pending.is_sent and not pending.extra_time_ns:
+                self._abandon_attempt(pending, now_ns)
+        self._wake_waiting(now_ns + MAP_LAG_NS)
+        for correlation, call in self._calls.items():
+            if call.traits.kind == "poll" and not call.only_node:
+                self._call_timeouts.start(correlation, now_ns)
 
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         if from_store:
@@ -332,7 +357,7 @@ class Session(Router):
             new = None if fields is None or "code" in fields else from_public(shaped(fields, PublicMap))
         except UNREADABLE:
             return
-        self._map_request = None
+        self._map_request, self._is_map_request_lost = None, False
         if fields is not None and fields.get("code") == Forbidden.code:
             if self.map is None:  # the waiting operations can never be routed
                 self._fail_operations(from_body(fields))

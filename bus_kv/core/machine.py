@@ -86,7 +86,7 @@ class AppendStalled(Struct):
 
 
 class Stored(Struct):
-    """The result of `StoreGet` or `StoreCas`.
+    """The result of `StoreGet`, `StoreCas` or `StoreStepDown`.
 
     Without a failure, `document` is None for a missing key and empty for an unreadable value. With `conflict` the
     compare-and-set changed nothing. The outcome of any other failure is unknown.
@@ -214,6 +214,13 @@ class StoreCas(Struct):
     document: dict[str, Any]
 
 
+class StoreStepDown(Struct):
+    """Ask the NATS server that leads the store to hand over to `successor`. It may pick another."""
+
+    correlation: int
+    successor: str
+
+
 class ReadFailovers(DiskQuery[list[bytes]]):
     """Read the bodies of the failover events that JetStream has kept, oldest first."""
 
@@ -274,6 +281,7 @@ Effect: TypeAlias = (
     | Subscribe
     | StoreGet
     | StoreCas
+    | StoreStepDown
     | Halt
     | Warn
     | Note

@@ -182,11 +182,11 @@ class LocalCluster:
     def _child(self, id: str) -> Child:
         settings = [f"--knob={name}={value}" for name, value in self._knobs.items()]
         connection = self.connection_of(id)
-        arguments = ["--id", id, *connection.argv(), *settings]
+        arguments = ["--id", id, *connection.argv(), *settings, *self._options_of(id)]
         if id in self.metrics_ports:
             arguments.append(f"--metrics-port={self.metrics_ports[id]}")
         if id in self.node_ids:
-            argv = module_argv("nodes", *arguments, "--data", str(self.folder / id), *self._options_of_node(id))
+            argv = module_argv("nodes", *arguments, "--data", str(self.folder / id))
         else:
             argv = module_argv("coordinator", *arguments)
         env = {
@@ -200,7 +200,7 @@ class LocalCluster:
         }
         return Child(id, argv, env, self.folder / f"{id}.log", self._guard)
 
-    def _options_of_node(self, id: str) -> list[str]:
+    def _options_of(self, id: str) -> list[str]:
         del id
         return []
 

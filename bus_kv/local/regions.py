@@ -148,8 +148,8 @@ class RegionalCluster(LocalCluster):
         # The console is in the last region, so that it shows the failover when the first one is cut off.
         return self.connection_in(self.region_of(id) if id in self.node_ids else [*self.regions][-1])
 
-    def _options_of_node(self, id: str) -> list[str]:
-        return [f"--zone={self.region_of(id)}"]
+    def _options_of(self, id: str) -> list[str]:
+        return [f"--zone={self.region_of(id)}"] if id in self.node_ids else []
 
     # ---- start and stop ----
 

@@ -46,6 +46,9 @@ class StoreServers(Struct):
     replicas: int
     names: list[str]
     cluster: str
+    leader: str = ""
+    current: list[str] = []
+    """The other servers that are up to date."""
 
 
 class StoreCheck(Struct):
@@ -58,6 +61,8 @@ class StoreCheck(Struct):
     store_failure: str | None = None
     servers: StoreServers | None = None
     """As of the last renewal of the lease."""
+    step_down_failure: str | None = None
+    """Why the leader of the map's stream could not be moved off the machine of a primary."""
 
 
 class ProcessRelease(Struct):

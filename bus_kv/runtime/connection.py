@@ -31,7 +31,7 @@ OPTIONS = {
     "inbox_prefix": "prefix of reply subjects (default _INBOX)",
 }
 """The connection options and their help texts."""
-SERVER_OPTIONS = ("memory_mb", "metrics_port", "zone")
+SERVER_OPTIONS = ("machine", "memory_mb", "metrics_port", "zone")
 """Additional options of server processes, read from the same sources."""
 _PATHS = ("creds", "nkey", "tls_ca", "tls_cert", "tls_key")
 _METHODS = (frozenset({"creds"}), frozenset({"nkey"}), frozenset({"user", "password"}))

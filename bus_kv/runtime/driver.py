@@ -306,6 +306,9 @@ class Driver:
                 assert self._store is not None
                 call = self._store.cas(correlation, key, revision, document)
                 self._spawn(self._await_store(correlation, call))
+            case m.StoreStepDown(correlation, successor):
+                assert self._store is not None
+                self._spawn(self._await_store(correlation, self._store.step_down(correlation, successor)))
             case m.ReadFailovers():
                 self._spawn(self._read_failovers(effect))
             case m.Subscribe():

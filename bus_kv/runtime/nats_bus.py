@@ -34,6 +34,7 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.messages.heartbeat import machine_name
 from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.frames import STATUS, Messages, Splitter, frame, frames, header_block
@@ -44,7 +45,9 @@ log = logging.getLogger("bus_kv.bus")
 
 RECONNECT_WAIT_S = 0.25
 PING_INTERVAL_S = 5
-TOO_FEW_SERVERS, NO_LEADER = 10005, 10008
+MOVE_NS_MAX = SECOND_NS
+"""If it takes longer to reach another server, all servers were away, or the link to them."""
+BAD_REQUEST, TOO_FEW_SERVERS, NO_LEADER = 10003, 10005, 10008
 TRANSIENT_CODES = (TOO_FEW_SERVERS, NO_LEADER)
 """JetStream's error codes while servers are starting."""
 QUOTA = "the account needs 2 streams and 16 MB on disk (docs/how-to/nats-server.md)"
@@ -63,6 +66,7 @@ KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
 
+NAME_CHARS_MAX = 64
 REPLY_BYTES_MAX = 4000
 """nats-server disconnects a client that sends a line of more than 4096 bytes. The rest is room for a reply's sizes."""
 SUBSCRIPTIONS_FREE = 8
@@ -153,10 +157,22 @@ class NatsBus:
     """
 
     def __init__(
-        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None, *, sends_replies: bool = True
+        self,
+        options: ConnectOptions,
+        on_restored: Callable[[], None] | None = None,
+        *,
+        sends_replies: bool = True,
+        awaits_requests: bool = False,
     ) -> None:
-        """Only a connection that never replies accepts messages with any reply subject, such as JetStream's."""
-        self._options = options
+        """Only a connection that never replies accepts messages with any reply subject, such as JetStream's.
+
+        With `awaits_requests`, it leaves a silent server as soon as a connection does that waits for a reply.
+        """
+        self._options, self._awaits_requests = options, awaits_requests
+        self.has_moved = False
+        """Whether the last reconnect went straight to another server. Then only the former one was lost."""
+        self._lost = "", 0
+        """The name of the last server that was lost, and the uptime then."""
         self._root = f"{options.root}.".lower().encode() if sends_replies else b""
         self.on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
@@ -187,7 +203,7 @@ class NatsBus:
 
     async def open(self, deadline_s: float = 10.0) -> None:
         """Connect. Raises BusUnreachable after `deadline_s`, or CredentialsRefused immediately."""
-        client, errors = NatsClient(self._options.uses_tls), list[Exception]()
+        client, errors = NatsClient(self._options.uses_tls, awaits_requests=self._awaits_requests), list[Exception]()
 
         async def on_first_error(error: Exception) -> None:
             raise_if_cancelled()  # otherwise nats-py would go on connecting for ever
@@ -243,11 +259,14 @@ class NatsBus:
 
     async def _on_disconnected(self) -> None:
         self._rights.on_disconnected()
+        self._lost = self.server_name, uptime_ns()
         if not self._closing:
             log.warning("NATS: connection lost; connecting again")
 
     async def _on_reconnected(self) -> None:
         log.warning("NATS: connected again")
+        name, at_ns = self._lost
+        self.has_moved = name != self.server_name and uptime_ns() - at_ns < MOVE_NS_MAX
         self.on_max_payload(self.max_payload_bytes)
         self.on_restored()
 
@@ -285,6 +304,16 @@ class NatsBus:
         id, name, version, cluster = (str(info.get(n, "")) for n in ("server_id", "server_name", "version", "cluster"))
         name = f"{url.hostname}:{url.port}" if name in ("", id) else name
         return NatsPeer(id=id, name=name, version=version, cluster=cluster, urls=self._client.announced_urls[:32])
+
+    @property
+    def server_name(self) -> str:
+        """The `server_name` of the current or last server. One without a name has a new id at each start."""
+        return str(self._client.server_info.get("server_name", ""))[:NAME_CHARS_MAX]
+
+    def machines(self, own: str) -> list[str]:
+        """Return the machines whose loss silences this process: its own, and that of its server if it has no other."""
+        names = {own} if self._client.other_addresses() else {own, self.server_name}
+        return sorted({machine_name(name) for name in names if name})
 
     def forbidden(self) -> str:
         """Describe what NATS has recently forbidden to this connection, or return ""."""
@@ -745,11 +774,27 @@ class MapStore:
             return Stored(correlation, failure=reason_of(error))
         return Stored(correlation, written.seq, document, servers=_servers_of(info))
 
+    async def step_down(self, correlation: int, successor: str) -> Stored:
+        """Ask the stream's leader to hand over to this server. nats-server 2.10 refuses a name, and picks any."""
+        subject = f"{self._options.js_api}.STREAM.LEADER.STEPDOWN.{self._stream}"
+        try:
+            for body in (json.dumps({"placement": {"preferred": successor}}).encode(), b""):
+                error = json.loads(await self._bus.request(subject, body, self._timeout_s)).get("error", {})
+                if error.get("err_code") != BAD_REQUEST:
+                    break
+        except BusError as failure:
+            if "stepdown" in self._bus.forbidden().lower():
+                return Stored(correlation, failure=f"NATS forbids {subject}; apply the output of bus-kv permissions")
+            return Stored(correlation, failure=failure.message)
+        return Stored(correlation, failure=error.get("description"))
+
 
 def _servers_of(info: StreamInfo) -> StoreServers:
     cluster = info.cluster or ClusterInfo()
     names = [cluster.leader, *[peer.name for peer in cluster.replicas or ()]]
-    return StoreServers(info.config.num_replicas or 1, sorted({*filter(None, names)}), cluster.name or "")
+    current = [peer.name for peer in cluster.replicas or () if peer.name and peer.current and not peer.offline]
+    replicas, leader = info.config.num_replicas or 1, cluster.leader or ""
+    return StoreServers(replicas, sorted({*filter(None, names)}), cluster.name or "", leader, sorted(current))
 
 
 def reason_of(error: Exception) -> str:

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import logging
+import sys
+import termios
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -18,6 +21,7 @@ from nats.errors import SecureConnWantedError, StaleConnectionError
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.runtime.clock import uptime_ns
+from bus_kv.runtime.silence import Address, SilenceWatch
 
 log = logging.getLogger("bus_kv.bus")
 
@@ -29,19 +33,20 @@ LARGE_READ_BYTES = 64 << 10
 
 
 class NatsClient(Client):
-    """The nats-py client with six changes.
+    """The nats-py client with seven changes.
 
     - Its owner reads and writes the socket: see `take_over` and `write`.
     - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
     - It drops buffered messages after the process was paused: a duplicate is safe only while its id is remembered.
+    - It leaves a silent server for one that answers, within a second: see silence.py.
     - It tries again after a broken TLS handshake, and closes a TLS connection without a warning from asyncio.
     - It adopts the max_payload of its account or user, which the server announces after the login.
     - It lets its owner keep the connection when the server refuses a subscription for its limit.
     """
 
-    def __init__(self, wants_tls: bool = False) -> None:
+    def __init__(self, wants_tls: bool = False, *, awaits_requests: bool = False) -> None:
         super().__init__()
-        self._wants_tls = wants_tls
+        self._wants_tls, self._awaits_requests = wants_tls, awaits_requests
         self._on_connected: Callable[[], Callable[[bytes], bytes]] | None = None
         self.on_max_payload: Callable[[int], None] = lambda _: None
         self.on_subscription_limit: Callable[[], bool] = lambda: False
@@ -52,6 +57,10 @@ class NatsClient(Client):
         """If no pong has come by this uptime, the process was paused."""
         self._writer: Any = None
         self._renewing: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self._next_address: Address | None = None
+        self.read_ns = self.written_bytes = 0
+        self.has_written = False
 
     # ---- connecting ----
 
@@ -82,6 +91,23 @@ class NatsClient(Client):
         self.paused_after_ns = uptime_ns() + PAUSE_NS_MAX
         # Nothing is subscribed yet. So earlier input has only lines such as INFO, whose ends pass as lines too.
         reader.feed_data = partial(self._on_read, self._writer, on_connected(), reader.feed_data)
+        self.read_ns = uptime_ns()
+        self._watching = asyncio.get_running_loop().create_task(self._leave_when_silent())
+
+    async def _leave_when_silent(self) -> None:
+        watch = SilenceWatch(self, self._server_info.get("server_id"), awaits_requests=self._awaits_requests)
+        host, port = self._next_address = await watch.until_silent()
+        self._renew(f"the server does not answer, but {host}:{port} does")
+
+    async def _select_next_server(self) -> None:
+        # nats-py has shuffled the pool, and would wait two seconds for the greeting of a frozen server.
+        address, self._next_address = self._next_address, None
+        self._server_pool.sort(key=lambda server: _address_of(server) != address)
+        await super()._select_next_server()
+
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        self._stop_watching()
+        await super()._close(status, do_cbs)
 
     async def _process_connect_init(self) -> None:
         self._abort()
@@ -112,7 +138,12 @@ class NatsClient(Client):
         self._abort()
         self._renewing = asyncio.get_running_loop().create_task(self._process_op_err(StaleConnectionError()))
 
+    def _stop_watching(self) -> None:
+        if self._watching is not None:
+            self._watching.cancel()
+
     def _abort(self) -> None:
+        self._stop_watching()
         writer, self._writer = self._writer, None
         if writer is not None:
             writer.transport.abort()
@@ -122,7 +153,8 @@ class NatsClient(Client):
     def _on_read(self, writer: Any, take: Callable[[bytes], bytes], feed: Callable[[bytes], None], data: bytes) -> None:
         if writer is not self._writer:
             return
-        if uptime_ns() > self.paused_after_ns:
+        self.read_ns, self.has_written = uptime_ns(), False
+        if self.read_ns > self.paused_after_ns:
             self._renew("this process was paused")
             return
         if len(data) > LARGE_READ_BYTES:
@@ -143,6 +175,8 @@ class NatsClient(Client):
         if uptime_ns() > self.paused_after_ns:
             self._renew("this process was paused")
             return False
+        self.written_bytes += len(frames)
+        self.has_written = True
         try:
             writer.transport.write(frames)
             return bool(writer.transport.get_write_buffer_size() > UNSENT_BYTES_MAX)
@@ -157,7 +191,26 @@ class NatsClient(Client):
             with contextlib.suppress(OSError, RuntimeError):
                 await self._writer.drain()
 
+    def ping(self) -> asyncio.Future[object]:
+        pong: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self._pongs.append(pong)
+        self.write(b"PING\r\n")
+        return pong
+
+    def backlog_bytes(self) -> int:
+        backlog = 0
+        with contextlib.suppress(OSError, RuntimeError, ValueError, AttributeError):  # closed, or not Linux
+            transport = self._writer.transport
+            backlog = transport.get_write_buffer_size()
+            in_kernel = fcntl.ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
+            backlog += int.from_bytes(in_kernel, sys.byteorder)
+        return int(backlog)
+
     # ---- what nats-py offers no method for ----
+
+    def other_addresses(self) -> list[Address]:
+        """Return the addresses that were given or announced, without the one in use."""
+        return [_address_of(server) for server in self._server_pool if server is not self._current_server]
 
     @property
     def server_info(self) -> dict[str, object]:
@@ -172,6 +225,10 @@ class NatsClient(Client):
 
     def report_no_close(self) -> None:
         self._closed_cb = self._disconnected_cb = None
+
+
+def _address_of(server: Any) -> Address:
+    return server.uri.hostname, server.uri.port
 
 
 def _skip_a_pass(transport: asyncio.Transport) -> None:

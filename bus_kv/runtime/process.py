@@ -9,6 +9,7 @@ import gc
 import logging
 import os
 import signal
+import socket
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, fields, replace
@@ -21,7 +22,7 @@ from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.format import UnusableFormat, check_document
 from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions, server_option
 from bus_kv.runtime.driver import Driver
-from bus_kv.runtime.nats_bus import BusError, BusUnreachable, MapStore
+from bus_kv.runtime.nats_bus import NAME_CHARS_MAX, BusError, BusUnreachable, MapStore
 from bus_kv.subjects import is_id
 
 log = logging.getLogger("bus_kv.process")
@@ -150,6 +151,8 @@ class ServerOptions:
     knobs: Knobs
     metrics_port: int | None
     """Port of the Prometheus endpoint."""
+    machine: str
+    """Processes with the same one fail together, and so does a NATS server of that name."""
 
     @classmethod
     def of(cls, role: str, arguments: argparse.Namespace) -> ServerOptions:
@@ -158,7 +161,10 @@ class ServerOptions:
         port = server_option("metrics_port", config=arguments.config, env=os.environ, flag=arguments.metrics_port)
         if port is not None and not (str(port).isdecimal() and 0 < int(str(port)) < 1 << 16):
             raise ConnectionConfigError(f"metrics_port: must be a port, 1 to 65535, not {port!r}")
-        return cls(arguments.id, connection, parse_knobs(arguments.knob), None if port is None else int(str(port)))
+        machine = server_option("machine", config=arguments.config, env=os.environ, flag=arguments.machine)
+        name = str(machine or socket.gethostname())[:NAME_CHARS_MAX]
+        knobs = parse_knobs(arguments.knob)
+        return cls(arguments.id, connection, knobs, None if port is None else int(str(port)), name)
 
 
 def add_connection(parser: argparse.ArgumentParser) -> None:
@@ -178,6 +184,11 @@ def server_parser(
     parser.add_argument(
         "--metrics-port",
         help="HTTP port for /metrics, /livez and /readyz (default none; also BUS_KV_METRICS_PORT, or --config)",
+    )
+    parser.add_argument(
+        "--machine",
+        help="name of this machine, as in the server_name of its NATS server (default: the host name; also "
+        "BUS_KV_MACHINE, or --config)",
     )
     parser.add_argument(
         "--knob",

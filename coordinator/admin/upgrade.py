@@ -11,6 +11,7 @@ from bus_kv.protocol.admin_replies import ProcessRelease, UpgradeStatus
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat
 from bus_kv.protocol.shard_map import NodeState, ShardMap
+from coordinator import lease
 from coordinator.context import CoordinatorContext
 from coordinator.view import ClusterView
 
@@ -45,10 +46,12 @@ class Coordinators:
             del self._beats[id], self._heard_ns[id]
         self.beat()
 
-    def beat(self, leaving: bool = False) -> None:
+    def beat(self, leaving: bool = False, successor: str = "") -> None:
         subject = self._context.config.subjects.coordinator_heartbeat(self._own.coordinator)
         is_active = self._context.map is not None
         beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes, is_active=is_active)
+        machines = () if lease.KEY in self._context.view.store_failures else (*self._context.config.machines(),)
+        beat = replace(beat, machines=machines, successor=successor)
         self._context.add_effect(Publish(subject, beat.encode()))
 
     def heard_ns(self, id: str) -> int:

@@ -531,7 +531,8 @@ class Admin:
             recovered = {group.id: group.recovered for group in map.groups.values() if group.recovered}
             # The lease is written all the time, so its failure is never outdated.
             failure = self._view.store_failures.get(lease.KEY)
-            return StoreCheck(map.map_version, self._view.is_behind(map), recovered, failure, self._view.store_servers)
+            servers, stuck = self._view.store_servers, self._view.step_down_failure
+            return StoreCheck(map.map_version, self._view.is_behind(map), recovered, failure, servers, stuck)
 
         return check
 

@@ -102,7 +102,7 @@ class Detector:
         self._seen: dict[str, _NodeRecord] = {}
         self._probes: list[str] = []
         self._announcements: list[tuple[Suspicion, bool]] = []
-        self._ignore_until_ns = 0
+        self._ignore_until_ns = self._moving_until_ns = 0
         self.active_since_ns = 0
         """Earlier outages are no flapping. A standby that was itself cut off has seen all other regions fail."""
 
@@ -154,6 +154,16 @@ class Detector:
         self.suspicions[node] = suspicion
         self._probe(suspicion, now_ns)
 
+    def on_server_lost(self, by: str, now_ns: int) -> None:
+        """Probe all nodes, because a process has had to leave its NATS server. That machine may have had a node.
+
+        Other nodes may be on their way to another server. So for two probes, "no responders" does not shorten the wait.
+        """
+        if now_ns >= self._moving_until_ns:
+            self._moving_until_ns = now_ns + 2 * self._probe_timeout_ns
+            for node in self._seen:
+                self.on_suspicion(node, by, "a NATS server was lost", now_ns)
+
     def _probe(self, suspicion: Suspicion, now_ns: int) -> None:
         suspicion.probes += 1
         if suspicion.probes == ANNOUNCE_AT_PROBE:
@@ -176,7 +186,7 @@ class Detector:
     def on_no_responders(self, node: str, now_ns: int) -> None:
         """Shorten the wait, because the probe had no receiver."""
         suspicion = self.suspicions.get(node)
-        if suspicion is None:
+        if suspicion is None or now_ns < self._moving_until_ns:
             return
         if suspicion.probes >= self._knobs.probes_max:
             self._confirm(suspicion, now_ns)
@@ -271,9 +281,9 @@ class Detector:
         (self.quarantined.add if is_quarantined else self.quarantined.discard)(node)
         (self.on_probation.discard if is_proven else self.on_probation.add)(node)
 
-    def on_resume(self, now_ns: int) -> None:
+    def on_resume(self, now_ns: int, *, has_moved: bool = False) -> None:
         """Restart the timeouts of all nodes after this process was paused or disconnected."""
-        self._ignore_until_ns = now_ns + RESUME_NS
+        self._ignore_until_ns, self._moving_until_ns = now_ns + (0 if has_moved else RESUME_NS), 0
         for node in [*self.suspicions]:
             self._dismiss(node)
         for seen in self._seen.values():
@@ -357,6 +367,8 @@ class Monitor:
         if map is not None and is_current and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
             context.drop("heartbeat", MalformedRequest(f"no map can have assigned epoch {promised}"))
             return
+        if known is not None and known.run == beat.run and known.server != beat.server:
+            self._detector.on_server_lost(beat.node, context.now_ns)
         view.beats[beat.node], view.reported_ns[beat.node] = beat, context.now_ns
         (view.full.add if beat.trouble else view.full.discard)(beat.node)
         (view.faulty.add if beat.disk_fault else view.faulty.discard)(beat.node)

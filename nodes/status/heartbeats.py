@@ -195,6 +195,8 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         faster_than=node.faster_than,
         leaving=node.is_leaving,
         cluster=node.map.cluster,
+        machines=config.machines(),
+        server=config.server(),
         forbidden=config.forbidden(),
         strains=node.strains,
         max_payload=node.payload.own_bytes,

@@ -36,6 +36,7 @@ from tests.bench.compression import measure_compression
 from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
+from tests.bench.machines import measure_machines
 from tests.bench.move import measure_copy, measure_moves
 from tests.bench.regions import measure_regions
 from tests.bench.rounds import Experiment
@@ -70,6 +71,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "size": (measure_size, _PUT),
     "failover": (measure_failovers, _PUT),
     "disks": (measure_disks, _PUT),
+    "machines": (measure_machines, _PUT),
     "compression": (measure_compression, _PUT),
     "regions": (measure_regions, _PUT),
 }
@@ -125,6 +127,8 @@ async def experiment(
       an acknowledgement, and the share of the later puts that get one.
     - disks (Linux, FUSE): the longest pause of eight Python callers when the primary's disk hangs or takes 2 s per
       fsync, and when the primary is killed just as a backup returns. The last counts from the backup's connection.
+    - machines: one of three machines is killed or frozen, with its NATS server, node and coordinator. A Python client
+      on each server writes every 20 ms, and has a lock and a session. It shows the longest pause, and what was lost.
     - compression (Linux, ss): three nodes, each on its own NATS server, with s2_fast on the routes and without. It
       shows the bytes and the CPU time for a put of JSON or of random bytes, and for the copy of a key to a new replica.
     - regions: the files of deploy/regions, with round trips of 30, 60 and 80 ms. It shows the latencies in each region,

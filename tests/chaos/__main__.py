@@ -78,6 +78,7 @@ async def chaos(
     - SIGSTOP: pause-primary, pause-backup
     - A link to NATS stalls in both directions or in one: cut-primary, cut-backup, mute-primary, deaf-primary
     - NATS: restart-nats, lose-jetstream-leader (one of three servers)
+    - One of three machines, with its NATS server, node and coordinator: kill-machine, freeze-machine
     - Layout changes: split and merge (every shard), move (every group), drain (one node), rebalance (starting with
       all primaries on one node and another node empty)
     - A kill during a layout change: split-and-kill-primary, split-and-kill-coordinator, merge-and-kill-primary,

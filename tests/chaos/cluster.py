@@ -74,7 +74,8 @@ class ChaosCluster(LocalCluster):
     """Nodes and two coordinators on the given nats-servers.
 
     With `links` every node connects through its own `Link`. That requires a single server, because clustered servers
-    advertise their direct addresses to clients.
+    advertise their direct addresses to clients. Three servers stand for three machines, which have the servers' names.
+    Each then has a node and a coordinator, and these connect to any server.
     """
 
     def __init__(
@@ -92,6 +93,7 @@ class ChaosCluster(LocalCluster):
         self._servers = servers
         assert len(self._servers) == 1 or not links
         self._has_links = links
+        self._coordinators = COORDINATORS if len(servers) == 1 else (*COORDINATORS, "c3")
         self._shards, self._groups = shards, groups
         self._bus = NatsBus(self.connection)
         self.links: dict[str, Link] = {}
@@ -103,8 +105,9 @@ class ChaosCluster(LocalCluster):
     async def start(self) -> None:
         await super().start()
         try:
-            self.children[COORDINATORS[1]] = self._child(COORDINATORS[1])
-            await self.children[COORDINATORS[1]].start()
+            for id in self._coordinators[1:]:
+                self.children[id] = self._child(id)
+                await self.children[id].start()
             self._bus = NatsBus(self.connection)
             await self._bus.open()
             await self.events.listen(self._bus, self.connection.root)
@@ -145,6 +148,9 @@ class ChaosCluster(LocalCluster):
     def connection_of(self, id: str) -> ConnectOptions:
         return replace(self.connection, servers=(self.links[id].url,)) if id in self.links else self.connection
 
+    def _options_of(self, id: str) -> list[str]:
+        return [f"--machine={self.machine_of(id)}"]
+
     async def stop(self) -> None:
         for link in self.links.values():
             link.mend()
@@ -174,6 +180,20 @@ class ChaosCluster(LocalCluster):
     def _server(self, name: str) -> Server:
         return next(server for server in self._servers if server.name == name)
 
+    # ---- machines ----
+
+    def machine_of(self, id: str) -> str:
+        """Return the machine of a node or a coordinator: n1 and c1 are on the first."""
+        return self.server_names[(int(id[1:]) - 1) % len(self._servers)]
+
+    def processes_on(self, machine: str) -> list[str]:
+        return [id for id in self.children if self.machine_of(id) == machine]
+
+    def pid_of_server(self, name: str) -> int:
+        pid = self._server(name).pid
+        assert pid is not None, "a container takes no signals"
+        return pid
+
     # ---- roles ----
 
     @property
@@ -191,7 +211,7 @@ class ChaosCluster(LocalCluster):
         async def holder() -> Any:
             return ((await store.get(0, "leader")).document or {}).get("holder")
 
-        return await _one_of(COORDINATORS, holder, "no coordinator became active")
+        return await _one_of(self._coordinators, holder, "no coordinator became active")
 
     async def jetstream_leader(self) -> str:
         """Return the server that leads the map's stream. Raises ClusterError on timeout."""
@@ -204,6 +224,13 @@ class ChaosCluster(LocalCluster):
             return None
 
         return await _one_of(self.server_names, leader, "JetStream elected no leader for the map")
+
+    async def move_jetstream_leader(self, name: str) -> None:
+        store = self._bus.map_store(Subjects(self.connection.root).bucket, _REQUEST_TIMEOUT_S)
+        async with in_time(f"{name} did not become the leader of the map"):
+            while await self.jetstream_leader() != name:
+                await store.step_down(0, name)
+                await asyncio.sleep(10 * _POLL_S)
 
     # ---- health ----
 

@@ -14,6 +14,7 @@ import bus_kv
 from bus_kv.client.admin import drained, move
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
+from tests.chaos import machines
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, in_time, order
 
 if TYPE_CHECKING:
@@ -399,6 +400,10 @@ FAULTS: dict[str, Fault] = {
         Fault("deaf-primary", _primary, _cut(to_bus=False), links=True, may_be_short=True, strands_primary=True),
         Fault("restart-nats", _servers, _without_servers, is_tolerated=False),
         Fault("lose-jetstream-leader", _leading_server, _without_servers, servers=3),
+        Fault("kill-machine", machines.any_machine, machines.killed, servers=3),
+        Fault(
+            "freeze-machine", machines.any_machine, machines.frozen, servers=3, may_be_short=True, strands_primary=True
+        ),
         Fault("wipe-disk", _node, _wiped),
         Fault("slow-disk", _node, _slow_disk, program="strace"),
     )

@@ -38,7 +38,7 @@ def requests_in(effects: list[Any]) -> list[Sent]:
     for effect in effects:
         if not isinstance(effect, SendRequest):
             continue
-        if ".node." not in effect.subject:
+        if ".node." not in effect.subject or ".verb.map" in effect.subject:
             asked.append(Sent(effect.correlation, effect.subject, effect.body))
             continue
         for position, fields in enumerate(decode_cbor(effect.body)["requests"]):

@@ -22,6 +22,12 @@ Run: TypeAlias = tuple[TimeMs, Text]
 """Identifies one start of a process: (time in ms since the Unix epoch, random text). Later starts compare greater."""
 
 
+def machine_name(name: str) -> str:
+    """Return the short form of a host's or a NATS server's name: `DB1.example.com` is `db1`. An IP address stays."""
+    first = name.partition(".")[0]
+    return (name if first.isdecimal() else first).lower()
+
+
 @dataclass(slots=True)
 class ReplicaReport:
     """The state of one replica, as its node reports it."""
@@ -79,6 +85,10 @@ class Heartbeat:
     formats: Formats = FORMATS
     cluster: Text = ""
     """The cluster id in the node's map."""
+    machines: list[Text] = field(default_factory=list)
+    """The machines whose loss silences the node, as `machine_name` spells them; empty if unknown."""
+    server: Text = ""
+    """The name of the NATS server that carried this heartbeat."""
     forbidden: str = ""
     """What NATS has recently forbidden to the node, such as a reply. Unlike `trouble`, it changes no role."""
     max_payload: Count = 0
@@ -141,6 +151,10 @@ class CoordinatorBeat:
     max_payload: Count = 0
     is_active: bool | None = None
     """A running coordinator always sets it."""
+    machines: tuple[Text, ...] = ()
+    """As in `Heartbeat`. Empty while the coordinator could not take over."""
+    successor: Text = ""
+    """The standby for which this coordinator has just released the lease."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

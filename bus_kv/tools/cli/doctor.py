@@ -183,11 +183,20 @@ async def _coordinator(db: Client, map: PublicMap, contacts: Sequence[NodeContac
             *zone_checks.missing_standby(map, status.coordinators if status else []),
             Finding("map", True, version),
             *zone_checks.map_at_risk(map, reply.servers, contacts),
+            *_shared_machine(reply.step_down_failure),
             *_releases(status),
             *_recovered(reply.recovered),
         ]
     found = f"the store has {version}, but nodes have a newer one"
     return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
+
+
+def _shared_machine(failure: str | None) -> list[Finding]:
+    if failure is None:
+        return []
+    found = f"its leader stays on a primary's machine, whose loss would pause writes for an election: {failure}"
+    advice = "check the permissions of the coordinators, and JetStream; they try again within five minutes"
+    return [Finding("map", True, found, advice, warning=True)]
 
 
 async def _upgrade_status(db: Client) -> UpgradeStatus | None:

@@ -193,6 +193,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             subjects.operation_event("*"),
             subjects.coordinator_heartbeat("*"),
             *streams("INFO CREATE MSG.GET", bucket, failovers),
+            *streams("LEADER.STEPDOWN", bucket),
             *[view.bucket_subject(subjects.bucket, "*") for view in views],
         ],
     }

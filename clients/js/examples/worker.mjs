@@ -2,7 +2,12 @@
 import { connect } from "@nats-io/transport-node";
 import { Kvm } from "bus-kv";
 
-const nc = await connect({ servers: process.env.BUS_KV_NATS?.split(",") });
+const nc = await connect({
+  servers: process.env.BUS_KV_NATS?.split(","),
+  pingInterval: 500, // these options leave a silent server in time
+  timeout: 1000,
+  maxReconnectAttempts: -1,
+});
 const kv = await new Kvm(nc).open("default", { root: process.env.BUS_KV_ROOT });
 
 for await (const change of await kv.watch({ key: "job/>" })) {

@@ -199,7 +199,6 @@ GO_PROGRAM = """package main
 import ("context"; "fmt"; "time"; "buskv"; "github.com/nats-io/nats.go")
 func main() {
 ctx := context.Background()
-nc, err := nats.Connect("%s")
 %s}
 """
 
@@ -210,9 +209,12 @@ async def test_the_guide_for_go(cluster: Cluster, tmp_path: Path) -> None:
     example = "".join(blocks("docs/how-to/go.md", "go")).replace("Config{", f'Config{{Root: "{cluster.root}", ')
     # Check `err` after each statement that sets it.
     checked = re.sub(
-        r"^(\S.*err :?= .*(?<!unchanged)|\tbuskv\.Op.*)$", r"\1\nif err != nil { panic(err) }", example, flags=re.M
+        r"^(\S.*err :?= .*(?<!unchanged)(?<!commas)|\t(?:buskv\.Op|nats\.).*)$",
+        r"\1\nif err != nil { panic(err) }",
+        example,
+        flags=re.M,
     )
-    (tmp_path / "main.go").write_text(GO_PROGRAM % (cluster.url, checked))
+    (tmp_path / "main.go").write_text(GO_PROGRAM % checked.replace(URL, cluster.url))
     command = ("go", "-C", str(REPOSITORY / "clients/go"), "run", str(tmp_path / "main.go"))
     assert await run(*command, folder=tmp_path) == shown(example)
 

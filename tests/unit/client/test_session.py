@@ -28,7 +28,7 @@ from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import GroupState, ShardMap, delta
 from bus_kv.routing.pending import LATE_NS_MIN, PendingBatch
 from bus_kv.subjects import Subjects
-from tests.support.maps import a_group, a_map, a_node, a_shard
+from tests.support.maps import a_group, a_map, a_node, a_shard, nodes_of
 from tests.support.session import MEMBERS, Client, Sent, shard_map
 
 if TYPE_CHECKING:
@@ -768,3 +768,20 @@ def test_writes_to_shards_of_one_group_are_one_batch_and_receipts_name_their_sha
 def test_a_read_state_may_have_a_field_of_a_newer_release():
     result: Any = {"key": b"k", "found": False, "read": {"epoch": 3, "seq": 42, "age_ms": 5, "future": 1}}
     assert Entry.from_wire(result).read == (3, 42, 5)
+
+
+def test_a_client_that_has_moved_to_another_server_repeats_its_writes_at_once() -> None:
+    client = Client(replace(shard_map(7), nodes=nodes_of(MEMBERS)))
+    put = client.put()
+    client.session.reconnected(client.now_ns, has_moved=True)
+    read, again = client.later(10)
+    assert (again.subject, again.body) == (put.subject, put.body)
+    assert read.subject.endswith(".verb.map")
+
+
+def test_the_map_is_not_read_from_a_silent_primary() -> None:
+    """The other NATS servers keep the subscriptions of a lost machine for a while."""
+    client = Client(replace(shard_map(7), nodes=nodes_of(MEMBERS)))
+    client.put()
+    sent = [request.subject for _ in range(200) for request in client.later(5)]
+    assert {subject for subject in sent if subject != WRITE} == {"bkv.node.n2.verb.map"}

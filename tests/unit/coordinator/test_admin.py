@@ -204,8 +204,22 @@ def test_check_reports_whether_nodes_have_a_newer_map() -> None:
     harness.ask("check")
     harness.admin.check(shard_map(), 2)
     assert harness.replies == [
-        {"map_version": 7, "is_behind": False, "recovered": {}, "store_failure": None, "servers": None},
-        {"map_version": 7, "is_behind": True, "recovered": {}, "store_failure": None, "servers": None},
+        {
+            "map_version": 7,
+            "is_behind": False,
+            "recovered": {},
+            "store_failure": None,
+            "servers": None,
+            "step_down_failure": None,
+        },
+        {
+            "map_version": 7,
+            "is_behind": True,
+            "recovered": {},
+            "store_failure": None,
+            "servers": None,
+            "step_down_failure": None,
+        },
     ]
 
 

@@ -295,3 +295,15 @@ def test_a_node_flaps_from_its_third_outage_in_five_minutes() -> None:
         flaps.append(watch.detector.is_flapping("n1", watch.now_ns))
     watch.run(200, "n1", "n2")
     assert [*flaps, watch.detector.is_flapping("n1", watch.now_ns)] == [False, False, True, False]
+
+
+def test_after_the_loss_of_a_server_all_nodes_are_probed_and_have_time_to_reach_another() -> None:
+    watch = Watch()
+    watch.dead = {"n1", "n2"}
+    watch.detector.on_resume(watch.now_ns, has_moved=True)
+    watch.detector.on_server_lost("c1", watch.now_ns)
+    watch.run(0.25)
+    assert watch.detector.down == set()
+    watch.beat("n2")
+    watch.run(0.1)
+    assert watch.detector.down == {"n1"}

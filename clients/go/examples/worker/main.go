@@ -18,7 +18,8 @@ import (
 
 func main() {
 	ctx := context.Background()
-	nc, err := nats.Connect(os.Getenv("BUS_KV_NATS"))
+	nc, err := nats.Connect(os.Getenv("BUS_KV_NATS"), // these options leave a silent server in time
+		nats.PingInterval(500*time.Millisecond), nats.Timeout(time.Second), nats.MaxReconnects(-1))
 	check(err)
 	kv, err := buskv.Connect(ctx, nc, buskv.Config{Root: os.Getenv("BUS_KV_ROOT")})
 	check(err)

@@ -64,6 +64,8 @@ securityContext:
 env:
   - name: POD
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - name: BUS_KV_MACHINE
+    valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
   - {name: BUS_KV_METRICS_PORT, value: "9464"}
   - {name: BUS_KV_NATS, value: {{ quote $nats.url }}}
   - {name: BUS_KV_ROOT, value: {{ quote $nats.root }}}
