@@ -288,7 +288,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         aside = set_aside(options.data)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
     can_replay = partial(_can_replay, node_log)
-    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay)
+    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, node_log.stored_format())
 
 
 def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:

@@ -37,7 +37,7 @@ from bus_kv.protocol.amnesia import AMNESIA_FORMAT, NO_END, Doubts, DurableEnd, 
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
-from bus_kv.runtime.files import sync_directory
+from bus_kv.runtime.files import make_directory, sync_directory
 from nodes.storage.note import LogNote, NoteWriter, read_note
 
 LOG_NAME = "log.sqlite"
@@ -465,6 +465,10 @@ class NodeLog:
             row = self._db.execute(query).fetchone()
         return row[0] if row and type(row[0]) is int else 0
 
+    def stored_format(self) -> int:
+        """Return the format of the data directory."""
+        return self._format
+
     def replicas(self) -> list[ReplicaRow]:
         """Return the promises of all replicas."""
         with _disk_errors(self.path):
@@ -550,7 +554,7 @@ def _is_wal_damaged(path: Path, valid_frames: int) -> bool:
 def _lock(directory: Path) -> int:
     """Lock the data directory. The kernel releases the lock when the process dies."""
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        make_directory(directory)
         handle = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     except OSError as error:
         reason = error.strerror or str(error)

@@ -37,6 +37,7 @@ from bus_kv.core.machine import Checkpointed, MaintenanceFailed, RowsWanted
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.logged import LoggedBatch, purges_in, seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
@@ -65,6 +66,7 @@ def open_state(
     directory: Path,
     incarnation: str = INCARNATION,
     can_replay: Any = None,
+    format: int = FORMAT,
     checkpoint_wal_bytes: int = CHECKPOINT_WAL_BYTES,
     **knobs: Any,
 ) -> StateStore:
@@ -72,7 +74,7 @@ def open_state(
         directory.mkdir(parents=True, exist_ok=True)
         (directory / STATE_NAME).write_bytes(_new_file())
     with patch("nodes.storage.state.store.CHECKPOINT_WAL_BYTES", checkpoint_wal_bytes):
-        return StateStore(directory, incarnation, replace(DEFAULT_KNOBS, **knobs), can_replay)
+        return StateStore(directory, incarnation, replace(DEFAULT_KNOBS, **knobs), can_replay, format)
 
 
 @cache

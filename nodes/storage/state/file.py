@@ -7,11 +7,15 @@ Only `StateFile.checkpoint` makes checkpoints, so that an interrupted one can al
 
 DuckDB replays its WAL row by row, which takes many seconds on a large table. So startup discards the WAL if the
 node's log reaches back to the last checkpoint.
+
+Otherwise the log relies on the WAL: after a snapshot, a hand-over, or a trim beyond the checkpoint. So a write is
+reported only when it survives a power loss. DuckDB syncs no directory, and nothing that it finds when it attaches.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import shutil
@@ -28,12 +32,14 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Mark, mark_of
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import Ranges, is_part
 from bus_kv.protocol.sql import SANDBOX
-from bus_kv.runtime.files import sync_directory
+from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.schema import HISTORY, KV_COLUMNS, SAMPLE_HASH, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
+from nodes.storage.state.wal import DamagedWal, cut_torn_commit
 
 CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
 
@@ -62,6 +68,7 @@ SUFFIXES = ("", *WAL_SUFFIXES, UNDO_SUFFIX)
 _KEYED_TABLES = (*HISTORY, "purges")
 """The tables whose rows die with their range. A tombstone that stayed could hide the rows of a new one."""
 
+log = logging.getLogger("bus_kv.state")
 Result = TypeVar("Result")
 
 
@@ -88,9 +95,18 @@ class StateFile:
     only through `change`. That replaces the copy after the commit, so the copy is never ahead of the file.
     """
 
-    def __init__(self, directory: Path, incarnation: str, memory_mb: int, can_replay: CanReplay | None = None) -> None:
-        """Open or create the file. `can_replay` returns whether the log continues from given marks. Raises
-        DiskError."""
+    def __init__(
+        self,
+        directory: Path,
+        incarnation: str,
+        memory_mb: int,
+        can_replay: CanReplay | None = None,
+        format: int = FORMAT,
+    ) -> None:
+        """Open or create the file. Raises DiskError.
+
+        `can_replay` returns whether the log continues from given marks. `format` is that of the directory.
+        """
         self.path, self.memory_mb = directory / STATE_NAME, memory_mb
         self._guard = threading.Lock()
         self.layout = Layout()
@@ -107,14 +123,18 @@ class StateFile:
         """The free space within the file, as of its last checkpoint."""
         self.is_hashed = False
         """Whether the oplog's key_hash matches the hash function of this DuckDB version."""
+        self._is_wal_listed = False
+        """Whether the WAL's name is durable. DuckDB creates a new WAL at the first commit after a checkpoint."""
         with disk_errors(self.path):
             _remove_leftovers(directory)
             if not self.path.exists():
                 _create(directory, incarnation)
             else:
+                _sync_all(self.path)
                 undo_unfinished(self.path)
                 if can_replay is not None and _last_checkpoint_suffices(directory, can_replay):
                     _drop_wal(directory)
+                _repair_wal(self.path, format)
             self._instance = self._open(directory, memory_mb)
             if not _is_converted(self._instance) and not self.wal_bytes() and not read_marks(self._instance):
                 self._instance.close()
@@ -197,11 +217,24 @@ class StateFile:
             self.memory_mb = memory_mb
 
     def change(self, work: Callable[[DuckDBPyConnection], LayoutChange], db: DuckDBPyConnection | None = None) -> None:
-        """Run `work` and store the LayoutChange it returns in one transaction, then publish it to readers."""
+        """Run `work` and store the LayoutChange it returns in one transaction, then publish it to readers.
+
+        Also raises DiskError.
+        """
         with transaction(db := db or self._instance):
             self._store(db, change := work(db))
+        if not self._is_wal_listed:
+            with disk_errors(self.path):
+                sync_directory(self.path.parent)
+            self._is_wal_listed = self.wal_bytes() > 0
         marks = {**self.marks, **change.marks}
         self._publish(change.layout, {name: marks[name] for name in change.layout.owners})
+
+    def confirm(self) -> None:
+        """Show in the WAL that the commits so far are whole. Otherwise a start may cut them off (wal.py)."""
+        with transaction(self._instance):  # an update to the same value would write nothing
+            self._instance.execute("DELETE FROM state.meta WHERE name = 'confirmed'")
+            self._instance.execute("INSERT INTO state.meta VALUES ('confirmed', '')")
 
     def _store(self, db: DuckDBPyConnection, change: LayoutChange) -> None:
         gone = [name for name in self.marks if name not in change.layout.owners]
@@ -288,6 +321,7 @@ class StateFile:
     def checkpoint(self) -> None:
         """Move the WAL into the file. An OSError means that the checkpoint has not started."""
         self._undo.keep(self._instance)
+        self._is_wal_listed = False
         self._instance.execute("CHECKPOINT state")
         self._undo.forget()
         self._count_reusable()
@@ -306,6 +340,8 @@ class StateFile:
         attached = "SELECT count(*) FROM duckdb_databases() WHERE database_name = 'state'"
         if scalar(self._instance, attached):
             self._instance.execute("DETACH state")
+        self._is_wal_listed = False
+        _sync_all(self.path)
         undo_unfinished(self.path)
         self._instance.execute(self._attach_statement)
         self._reload()
@@ -450,6 +486,25 @@ def _remove_leftovers(directory: Path) -> None:
     (directory / f"{STATE_NAME}{UNFINISHED_SUFFIX}").unlink(missing_ok=True)
     for suffix in ("", *WAL_SUFFIXES):
         (directory / f"{STATE_NAME}.new{suffix}").unlink(missing_ok=True)
+
+
+def _sync_all(path: Path) -> None:
+    """Sync what a killed process or a failed write has left. The file must not be attached. Raises OSError."""
+    for file in [_beside(path, suffix) for suffix in SUFFIXES]:
+        if file.exists():
+            sync_file(file)
+    sync_directory(path.parent)
+
+
+def _repair_wal(path: Path, format: int) -> None:
+    """Raises OSError, and DiskError if the WAL is damaged."""
+    wal = _beside(path, ".wal")
+    try:
+        # In format 2 the last writer may have been release 0.3.0, which confirms nothing.
+        if cut_bytes := cut_torn_commit(wal, is_confirmed=format >= 3):
+            log.info("dropped an unfinished write of %d bytes from %s", cut_bytes, wal)
+    except DamagedWal as error:
+        raise damaged(path, str(error)) from None
 
 
 def _last_checkpoint_suffices(directory: Path, can_replay: CanReplay) -> bool:

@@ -18,6 +18,7 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core import disk
 from bus_kv.knobs import KEY_BYTES_MAX, LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
+from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
 from nodes.storage.state.file import StateFile, transaction
@@ -210,6 +211,8 @@ class Reader:
                 for batch in rows:
                     for part in with_large(db, pa.table(batch)):
                         writer.write_table(part.drop_columns("key").rename_columns({"name": "key"}))
+            sync_file(path)  # the records may be deleted next
+            sync_directory(path.parent)
         except OSError as error:
             raise duckdb.IOException(f"{path} cannot be written: {error.strerror}") from None
 

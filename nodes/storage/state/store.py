@@ -119,11 +119,13 @@ class StateStore:
     order of submission, and are durable when they are answered. Reads may overtake them and each other.
     """
 
-    def __init__(self, directory: Path, incarnation: str, knobs: Knobs, can_replay: CanReplay | None) -> None:
+    def __init__(
+        self, directory: Path, incarnation: str, knobs: Knobs, can_replay: CanReplay | None, format: int
+    ) -> None:
         """Open the file. Raises DiskError if it is damaged, belongs to another log, or still has format 1."""
         budget = Budget.of(knobs)
         self.memory = MemoryLimit(budget)
-        self._file = self._open(directory, incarnation, can_replay)
+        self._file = self._open(directory, incarnation, can_replay, format)
         self.path = self._file.path
         self.flushes, self.checkpoints = Durations(), Durations()
         self._clock = Clock()
@@ -171,10 +173,10 @@ class StateStore:
         ]
         self._threads = [NamedThread(target=work, name=name, daemon=True) for name, work in works]
 
-    def _open(self, directory: Path, incarnation: str, can_replay: CanReplay | None) -> StateFile:
+    def _open(self, directory: Path, incarnation: str, can_replay: CanReplay | None, format: int) -> StateFile:
         while True:
             try:
-                return StateFile(directory, incarnation, self.memory.mb, can_replay)
+                return StateFile(directory, incarnation, self.memory.mb, can_replay, format)
             except NoMemory:
                 if not self.memory.grow():
                     raise
@@ -379,12 +381,17 @@ class StateStore:
 
     def _write(self, effect: disk.StateWrite) -> disk.Answered:
         if isinstance(effect, disk.Flush):
-            return effect.answer(self._flush(effect))
-        if isinstance(effect, disk.Drop):
+            answer = effect.answer(self._flush(effect))
+        elif isinstance(effect, disk.Drop):
             self._file.drop(effect.group)
+            answer = effect.answer(None)
         else:
             self._load(effect)
-        return effect.answer(None)
+            answer = effect.answer(None)
+        # Nothing relies on a chunk before its snapshot's mark, and a retry would write it twice.
+        if not (isinstance(effect, disk.Load) and effect.table):
+            self._file.confirm()
+        return answer
 
     def _load(self, load: disk.Load) -> None:
         mark = self._file.marks.get(load.group)
