@@ -33,10 +33,11 @@ import pytest
 
 from tests.support import faultfs_server
 
-Kind: TypeAlias = Literal["read", "write", "fsync"]
-"""A write is also a truncation or a change of a directory. An fsync is also an fdatasync, or that of a directory."""
+Kind: TypeAlias = Literal["read", "write", "fsync", "directory"]
+"""The first three are calls on files. The last is a change or an fsync of a directory. While one of those is held, the
+kernel lets nobody list that directory."""
 FSYNCS: tuple[Kind, ...] = ("fsync",)
-ALL_IO: tuple[Kind, ...] = ("read", "write", "fsync")
+ALL_IO: tuple[Kind, ...] = ("read", "write", "fsync", "directory")
 
 
 class CrashImage(NamedTuple):

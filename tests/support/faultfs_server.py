@@ -317,11 +317,11 @@ _CALLS = {
     1: _Call("_lookup"),
     3: _Call("_getattr"),
     4: _Call("_setattr", "write"),
-    9: _Call("_mkdir", "write"),
-    10: _Call("_remove", "write"),
-    11: _Call("_remove", "write"),
-    12: _Call("_rename", "write"),
-    13: _Call("_link", "write"),
+    9: _Call("_mkdir", "directory"),
+    10: _Call("_remove", "directory"),
+    11: _Call("_remove", "directory"),
+    12: _Call("_rename", "directory"),
+    13: _Call("_link", "directory"),
     14: _Call("_open"),
     15: _Call("_read", "read"),
     16: _Call("_write", "write"),
@@ -332,8 +332,8 @@ _CALLS = {
     27: _Call("_open"),
     28: _Call("_readdir"),
     29: _Call("_close"),
-    30: _Call("_fsync", "fsync"),
-    35: _Call("_create", "write"),
+    30: _Call("_fsync", "directory"),
+    35: _Call("_create", "directory"),
     43: _Call("_fallocate", "write"),
 }
 
@@ -396,9 +396,9 @@ class Server:
             self._release()
 
     def _admit(self, request: Request) -> None:
-        kind, name = _CALLS.get(request.code, _Call("")).kind, self._mount.name_of(request)
+        (handler, kind), name = _CALLS.get(request.code, _Call("")), self._mount.name_of(request)
         faults = [f for f in self._faults if kind in f.kinds and fnmatch(name, f.files)]
-        if kind == "fsync" and self._recording and fnmatch(name, self._recording.files):
+        if handler == "_fsync" and self._recording and fnmatch(name, self._recording.files):
             image = self._recording.folder / f"{len(self._recording.images)}-{name or 'root'}"
             self._recording.images.append((image, self.save_image(image, next(self._recording.seeds))))
         if not faults or name.endswith(SHARED_MEMORY):
