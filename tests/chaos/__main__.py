@@ -88,6 +88,9 @@ async def chaos(
       reshape (like hand-over, while one node joins, another is drained and removed, and the cluster grows)
     - Disks: wipe-disk (a node is killed and restarts without data), slow-disk (every fsync takes 100 ms longer;
       needs strace)
+    - Disks on FUSE, which needs root: hang-primary-disk, hang-backup-disk, slow-primary-disk (2 s per fsync),
+      power-loss (one node), power-loss-all
+    - The primary forgets writes that only one backup has too, and that backup returns last: damage-log, older-image
 
     Examples:
 
@@ -110,7 +113,8 @@ async def chaos(
     plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions, groups, light, readers)
     clients = f"{plain} of 4 clients use plain NATS requests"
     call.out.note(f"seed {plan.seed}; {len(faults)} fault(s), {times} time(s) each; {clients}")
-    document: dict[str, Any] = {**asdict(plan), "faults": []}
+    skipped = {fault.name: missing for fault in faults if (missing := fault.missing())}
+    document: dict[str, Any] = {**asdict(plan), "faults": [], "skipped": skipped}
 
     def save(result: Report, kept: Path | None) -> None:
         document["faults"].append(result.to_json() | {"data": kept and str(kept)})
@@ -119,10 +123,8 @@ async def chaos(
             _write("--elle", elle / f"{result.fault}.jsonl", "".join(elle_lines(result.transactions)))
 
     for chosen in faults:
-        if chosen.is_possible:
+        if chosen.name not in skipped:
             await _run(call, chosen, plan, data, save)
-        else:
-            call.out.warning(f"skipping {chosen.name}: it needs {chosen.program}")
     _print_report(call, document, report)
     return FAILED if any(f["violations"] for f in document["faults"]) else OK
 
@@ -189,6 +191,8 @@ def _print_report(call: Call, document: dict[str, Any], path: Path) -> None:
             call.out.line(f"{fault['fault']}: {text}")
         if fault["violations"]:
             call.out.line(f"{fault['fault']}: seed {document['seed']}, data in {fault['data']}")
+    for name, missing in document["skipped"].items():
+        call.out.line(f"{name}: skipped, because it needs {missing}")
     return call.out.line(f"Full report: {path}")
 
 

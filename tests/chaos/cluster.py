@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import shutil
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import pairwise
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 from urllib.parse import urlsplit
 
 from bus_kv.client.admin import why_not_settled
 from bus_kv.errors import BusKVError
+from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
 from bus_kv.local.link import Link
 from bus_kv.local.nats_program import NatsServerError
@@ -26,6 +28,7 @@ from bus_kv.subjects import Subjects
 from tests.chaos.disks import Disks
 from tests.chaos.history import group_of, hot_key
 from tests.chaos.map_events import MapEvents
+from tests.support.faultfs import FaultyDisk
 from tests.support.nats_cluster import NatsCluster
 
 if TYPE_CHECKING:
@@ -84,6 +87,7 @@ class ChaosCluster(LocalCluster):
         *,
         servers: Sequence[Server],
         links: bool = False,
+        fuse: bool = False,
         nodes: int = 3,
         shards: int = 1,
         groups: int = 1,
@@ -99,10 +103,20 @@ class ChaosCluster(LocalCluster):
         self.links: dict[str, Link] = {}
         self.events = MapEvents()
         self.disks = Disks(self.folder, self._knobs)
+        self.knobs = replace(Knobs(), **cast("Any", self._knobs))
+        self._has_fuse = fuse
+        self.faulty_disks: dict[str, FaultyDisk] = {}
+        """With `fuse`, the data directory of each node."""
+        self.variants = itertools.count()
+        """Numbers the strikes of a fault that has variants."""
+        self.may_forget: set[str] = set()
+        """The nodes whose logs a fault has shortened."""
 
     # ---- start and stop ----
 
     async def start(self) -> None:
+        for node in self.node_ids if self._has_fuse else ():
+            self.faulty_disks[node] = FaultyDisk(self.folder / node)
         await super().start()
         try:
             for id in self._coordinators[1:]:
@@ -154,8 +168,15 @@ class ChaosCluster(LocalCluster):
     async def stop(self) -> None:
         for link in self.links.values():
             link.mend()
+        for disk in self.faulty_disks.values():
+            disk.mend()
         await self._bus.close()
         await super().stop()
+        while self.faulty_disks:  # an image takes the place of each, because the data is kept after a violation
+            _, disk = self.faulty_disks.popitem()
+            image = disk.image(disk.path.with_suffix(".image"))
+            disk.close()
+            image.path.rename(disk.path)
         await asyncio.gather(*(link.stop() for link in self.links.values()))
         await asyncio.gather(*(server.stop() for server in self._servers))
 

@@ -39,6 +39,8 @@ class Disks:
         """Node -> the groups in its log when it was last read."""
         self._deleted_ns: dict[str, int] = {}
         """Group -> when a read last found that a node had deleted its replica."""
+        self.blocked: set[str] = set()
+        """The nodes whose disks are not read now, because the reader would hang with them."""
         self.counted = 0
         self.violations: list[str] = []
 
@@ -67,11 +69,13 @@ class Disks:
 
     def _newest_first(self) -> list[str]:
         """Return the nodes that have a log. One that is only starting comes last, so it is rarely disturbed."""
-        nodes = [path.parent.name for path in self._folder.glob(f"*/{_LOG_NAME}")]
+        nodes = [p.name for p in self._folder.iterdir() if p.name in self.blocked or (p / _LOG_NAME).exists()]
         return sorted(nodes, key=lambda n: sorted(self._ends.get(n, {}).values())[::-1], reverse=True)
 
     def _read(self, node: str) -> bool:
         """Note where a node's logs end. Return False if its file cannot be read now, as while it is created."""
+        if node in self.blocked:
+            return False
         # A connection that stayed open would spare a killed node the recovery of its WAL.
         address = f"{(self._folder / node / _LOG_NAME).absolute().as_uri()}?mode=ro"
         try:

@@ -14,8 +14,9 @@ import bus_kv
 from bus_kv.client.admin import drained, move
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
-from tests.chaos import machines
+from tests.chaos import disk_faults, machines
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, in_time, order
+from tests.support.faultfs import why_no_fuse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -63,10 +64,14 @@ class Fault:
     """Whether the primary is replaced while its process lives on. If so, every node gets constant reads."""
     program: str = ""
     """External program that the fault needs."""
+    fuse: bool = False
+    """Whether every node needs a `FaultyDisk`."""
 
-    @property
-    def is_possible(self) -> bool:
-        return not self.program or shutil.which(self.program) is not None
+    def missing(self) -> str:
+        """Return what the fault needs and this machine lacks, or ""."""
+        if self.program and shutil.which(self.program) is None:
+            return self.program
+        return why_no_fuse() if self.fuse else ""
 
 
 # ---- targets ----
@@ -88,6 +93,10 @@ async def _primary_first(cluster: ChaosCluster, db: Client, _: random.Random) ->
 
 async def _node(cluster: ChaosCluster, _: Client, rng: random.Random) -> list[str]:
     return [rng.choice(cluster.node_ids)]
+
+
+async def _nodes(cluster: ChaosCluster, _: Client, __: random.Random) -> list[str]:
+    return [*cluster.node_ids]
 
 
 async def _coordinator(cluster: ChaosCluster, _: Client, __: random.Random) -> list[str]:
@@ -406,5 +415,12 @@ FAULTS: dict[str, Fault] = {
         ),
         Fault("wipe-disk", _node, _wiped),
         Fault("slow-disk", _node, _slow_disk, program="strace"),
+        Fault("hang-primary-disk", _primary, disk_faults.hung, may_be_short=True, strands_primary=True, fuse=True),
+        Fault("hang-backup-disk", _backup, disk_faults.hung, may_be_short=True, fuse=True),
+        Fault("slow-primary-disk", _primary, disk_faults.slow_primary, strands_primary=True, fuse=True),
+        Fault("power-loss", _node, disk_faults.without_power, fuse=True),
+        Fault("power-loss-all", _nodes, disk_faults.without_power, is_tolerated=False, fuse=True),
+        Fault("damage-log", _primary_first, disk_faults.with_damaged_log, is_tolerated=False),
+        Fault("older-image", _primary_first, disk_faults.with_older_image, is_tolerated=False),
     )
 }

@@ -226,6 +226,7 @@ class Trial:
             self._folder,
             servers=self._servers,
             links=self._fault.links,
+            fuse=self._fault.fuse,
             nodes=self._fault.nodes,
             shards=self._plan.shards,
             groups=self._plan.groups,

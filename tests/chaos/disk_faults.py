@@ -1,0 +1,181 @@
+"""Faults of disks: they hang, are slow, lose power, or forget the end of a log. Strikes use the variants in turn."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sqlite3
+import struct
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from time import monotonic
+from typing import TYPE_CHECKING
+
+import bus_kv
+from bus_kv.errors import BusKVError
+from bus_kv.local.cluster import ClusterError
+from nodes.process import START_EMPTY
+from nodes.storage.log import LOG_NAME
+from tests.chaos.cluster import in_time
+from tests.support.faultfs import ALL_IO, FSYNCS
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+    from pathlib import Path
+
+    from bus_kv.client.client import Client
+    from tests.chaos.cluster import ChaosCluster
+    from tests.support.faultfs import FaultyDisk
+
+SLOW_FSYNC_S = 2.0
+_MOVED_DEADLINE_S = 30.0
+_UNSYNCED_S = 0.05
+"""Time for which fsyncs hang before the power goes, so that there is something to lose."""
+_WRITING_S = 1.0
+_WITNESS_S = 2.0
+"""Time after a heartbeat within which a coordinator stores its positions."""
+_QUIET_S = 0.5
+_LATER_S = 20.0
+"""Time for which the only intact copy stays away. It is longer than any wait for a missing member."""
+_POLL_S = 0.05
+_WAL_HEADER = struct.Struct(">8xI4x8s8x")
+"""Page size and salts."""
+_SALTS_OFFSET, _FRAME_HEADER_BYTES = 16, 24
+
+
+# ---- disks that hang, are slow or lose power; these need FUSE ----
+
+
+@contextmanager
+def _faulty(cluster: ChaosCluster, name: str) -> Iterator[FaultyDisk]:
+    disk = cluster.faulty_disks[name]
+    cluster.disks.blocked.add(name)
+    try:
+        yield disk
+    finally:
+        disk.mend()
+        cluster.disks.blocked.remove(name)
+
+
+@asynccontextmanager
+async def hung(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    with _faulty(cluster, *names) as disk:
+        disk.hang(ALL_IO if next(cluster.variants) % 2 else FSYNCS)
+        yield
+
+
+@asynccontextmanager
+async def slow_primary(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """A slow primary still accepts writes, so also check that it is replaced."""
+    (name,) = names
+    with _faulty(cluster, name) as disk:
+        disk.delay(SLOW_FSYNC_S)
+        yield
+        failure = f"{name} has a slow disk, and was not replaced as the primary"
+        async with bus_kv.connect(options=cluster.connection) as db, in_time(failure, _MOVED_DEADLINE_S):
+            while await cluster.primary(db) == name:  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+
+
+@asynccontextmanager
+async def without_power(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """What was not synced is torn in two of three strikes, and lost in the third."""
+    seed = next(cluster.variants)
+    cluster.disks.blocked.update(names)
+    for name in names:
+        cluster.faulty_disks[name].hang()
+    await asyncio.sleep(_UNSYNCED_S)
+    await asyncio.gather(*map(cluster.kill, names))
+    for i, name in enumerate(names):
+        cluster.faulty_disks[name].lose_power(None if seed % 3 == 2 else seed * len(names) + i)
+    cluster.disks.blocked.difference_update(names)
+    yield
+    await asyncio.gather(*map(cluster.restart, names))
+
+
+# ---- logs that forget their end ----
+
+
+@asynccontextmanager
+async def with_damaged_log(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """Only the primary and one backup have the newest writes. Both are killed, and the primary's log loses its end."""
+    primary, backup, behind = names
+    with closing(sqlite3.connect(cluster.folder / primary / LOG_NAME)) as log:
+        log.execute("PRAGMA wal_checkpoint(PASSIVE)")  # a young log is all in its WAL, and would be lost as a whole
+    await cluster.kill(behind)
+    await _keep_writing(cluster, _WRITING_S)
+    await asyncio.gather(cluster.kill(primary), cluster.kill(backup))
+    _damage(cluster.folder / primary / f"{LOG_NAME}-wal", next(cluster.variants))
+    async with _backup_returns_last(cluster, primary, backup, behind):
+        yield
+
+
+@asynccontextmanager
+async def with_older_image(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """As `with_damaged_log`, but the primary returns with an older copy of its directory, as a virtual machine may."""
+    primary, backup, behind = names
+    data, image = cluster.folder / primary, cluster.folder / "images" / primary
+    await cluster.kill(behind)
+    cluster.pause(primary)
+    await asyncio.sleep(_POLL_S)
+    shutil.copytree(data, image)
+    cluster.resume(primary)
+    await _keep_writing(cluster, cluster.knobs.heartbeat_interval_s + _WITNESS_S)
+    await cluster.kill(backup)  # an image can hide the writes since the last stored heartbeat, so these end first
+    await asyncio.sleep(_QUIET_S)
+    await cluster.kill(primary)
+    shutil.rmtree(data)
+    image.rename(data)
+    async with _backup_returns_last(cluster, primary, backup, behind):
+        yield
+
+
+@asynccontextmanager
+async def _backup_returns_last(cluster: ChaosCluster, primary: str, backup: str, behind: str) -> AsyncIterator[None]:
+    """Give the two others time to go on without the backup. If they lose writes by that, the checker finds it."""
+    cluster.may_forget.add(primary)
+    await asyncio.gather(cluster.restart(primary), cluster.restart(behind))
+    async with bus_kv.connect(options=cluster.connection) as db:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LATER_S):
+                await _write(db)
+    if obituary := cluster.children[primary].obituary():  # a node may also refuse its log
+        if START_EMPTY not in obituary:
+            raise ClusterError(obituary)
+        await cluster.wipe(primary)
+        await cluster.restart(primary)
+    yield
+    await cluster.restart(backup)
+
+
+async def _keep_writing(cluster: ChaosCluster, duration_s: float) -> None:
+    """Let the load run for this long after writes are acknowledged again."""
+    async with bus_kv.connect(options=cluster.connection) as db, in_time("two of three nodes accepted no write"):
+        await _write(db)
+        end_s = monotonic() + duration_s
+        while monotonic() < end_s:
+            await asyncio.sleep(_POLL_S)
+            await _write(db)
+
+
+async def _write(db: Client) -> None:
+    """Return when a write at QUORUM is acknowledged."""
+    while True:
+        with suppress(BusKVError):
+            await db.put("disk-faults", "")
+            return
+        await asyncio.sleep(_POLL_S)
+
+
+def _damage(path: Path, variant: int) -> None:
+    """Flip a bit in the header of SQLite's WAL, cut off half of its frames, or flip a bit in the last one."""
+    wal = bytearray(path.read_bytes())
+    page_bytes, salts = _WAL_HEADER.unpack_from(wal)
+    starts = range(_WAL_HEADER.size, len(wal), _FRAME_HEADER_BYTES + page_bytes)
+    frames = [start for start in starts if wal[start + 8 : start + 16] == salts]  # the others are outdated
+    if variant % 3 == 0 or not frames:
+        wal[_SALTS_OFFSET] ^= 1
+    elif variant % 3 == 1:
+        del wal[frames[len(frames) // 2] :]
+    else:
+        wal[frames[-1] + _FRAME_HEADER_BYTES - 1] ^= 1
+    path.write_bytes(wal)
