@@ -116,6 +116,8 @@ async def chaos(
     skipped = {fault.name: missing for fault in faults if (missing := fault.missing())}
     document: dict[str, Any] = {**asdict(plan), "faults": [], "skipped": skipped}
 
+    _write("--report", report, json.dumps(document, indent=1) + "\n")
+
     def save(result: Report, kept: Path | None) -> None:
         document["faults"].append(result.to_json() | {"data": kept and str(kept)})
         _write("--report", report, json.dumps(document, indent=1) + "\n")

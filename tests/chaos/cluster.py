@@ -22,6 +22,7 @@ from bus_kv.local.nats_program import NatsServerError
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, to_document
+from bus_kv.protocol.status import AMNESIA_TROUBLE
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.subjects import Subjects
@@ -42,6 +43,7 @@ FAILURES = (BusKVError, NatsServerError, TimeoutError)
 """Exceptions that count as a violation once the cluster is running. They do not abort the command."""
 WHOLE_DEADLINE_S = 180.0
 _POLL_S = 0.05
+_HEALTH_PAUSE_S = 0.5
 _REQUEST_TIMEOUT_S = 2.0
 _LEADER_DEADLINE_S = 20.0
 _ORDER_DEADLINE_S = 60.0
@@ -111,6 +113,7 @@ class ChaosCluster(LocalCluster):
         """Numbers the strikes of a fault that has variants."""
         self.may_forget: set[str] = set()
         """The nodes whose logs a fault has shortened."""
+        self._health_reasons: set[str] = set()
 
     # ---- start and stop ----
 
@@ -269,6 +272,25 @@ class ChaosCluster(LocalCluster):
         except TimeoutError:
             reasons = "; ".join([problems, *self.obituaries().values()])
             raise ClusterError(f"not healthy after {WHOLE_DEADLINE_S:.0f} s: {reasons}") from None
+
+    def has_reported_amnesia(self, node: str) -> bool:
+        return AMNESIA_TROUBLE in self.children[node].log_path.read_text()
+
+    async def watch_health(self, db: Client) -> None:
+        """Collect the reasons that health gives, until cancelled."""
+        while True:
+            with suppress(BusKVError):
+                self._health_reasons.update((await db.health()).reasons)
+            await asyncio.sleep(_HEALTH_PAUSE_S)
+
+    def false_alarms(self) -> list[str]:
+        """Return a violation for each report of amnesia about a node whose log no fault has shortened."""
+        intact = [node for node in self.node_ids if node not in self.may_forget]
+        reports = [
+            f"the log of {node} says that it {AMNESIA_TROUBLE}" for node in intact if self.has_reported_amnesia(node)
+        ]
+        reports += [text for text in self._health_reasons for node in intact if f"{node} {AMNESIA_TROUBLE}" in text]
+        return [f"false alarm: {report}" for report in reports]
 
     async def _problems(self, db: Client) -> str:
         """Describe the problems that the map shows; "" if there are none."""

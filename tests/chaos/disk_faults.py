@@ -126,6 +126,8 @@ async def with_older_image(cluster: ChaosCluster, names: list[str]) -> AsyncIter
     shutil.rmtree(data)
     image.rename(data)
     async with _backup_returns_last(cluster, primary, backup, behind):
+        if not cluster.has_reported_amnesia(primary):
+            raise ClusterError(f"{primary} has not noticed that its directory is an older copy")
         yield
 
 

@@ -195,6 +195,7 @@ class Trial:
         self._transactions = TransactionLoad(seed, plan.light)
         extra = [self._transactions.run] if plan.transactions else []
         self._load = Load(plan.keys, plan.shards, seed, plan.plain, extra, plan.groups, plan.light)
+        self._false_alarms: list[str] = []
         history = self._transactions.ledger.history
         readers = Readers(folder / "backups") if plan.readers else None
         self.report = Report(fault.name, self._load.calls, transactions=history, readers=readers)
@@ -215,6 +216,7 @@ class Trial:
             verdict.violations += check_transactions(self.report.transactions)
             verdict.violations += self.report.readers.check(found.log, self.report.calls) if self.report.readers else []
         verdict.violations += self.report.disks.violations if self.report.disks else []
+        verdict.violations += self._false_alarms
         self.report.verdict = verdict
         if not verdict.is_good:
             self._save_history()
@@ -235,6 +237,7 @@ class Trial:
         self.report.hand_overs = cluster.events.hand_overs
         self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
         async with cluster, bus_kv.connect(options=cluster.connection) as db, AsyncExitStack() as stack:
+            watching = asyncio.create_task(cluster.watch_health(db))
             try:
                 await cluster.wait_whole(db)
                 if readers := self.report.readers:
@@ -245,6 +248,11 @@ class Trial:
                 return evidence
             except FAILURES as error:
                 return str(error) or type(error).__name__
+            finally:
+                self._false_alarms = cluster.false_alarms()
+                while not watching.done():  # `wait_for` of Python 3.11 can swallow a cancellation
+                    watching.cancel()
+                    await asyncio.wait([watching], timeout=1)
 
     async def _run_load(self, cluster: ChaosCluster, db: Client) -> Evidence:
         async with self._load.running(cluster.connection, cluster.node_ids if self._fault.strands_primary else ()):

@@ -14,6 +14,7 @@ from bus_kv.local.nats_program import NatsServerMissing
 from tests.chaos.faults import FAULTS
 from tests.chaos.run import Plan, Trial
 from tests.support.command import DEADLINE_S, run_module, start_module
+from tests.support.faultfs import why_no_fuse
 from tests.support.nats import container_servers
 
 pytestmark = pytest.mark.usefixtures("nats_binary")
@@ -44,6 +45,23 @@ async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     assert report["injections"][0]["accepted_s"] > 0
     assert fault in ran.text
     assert [path.name for path in tmp_path.iterdir()] == ["chaos-report.json"]
+
+
+@pytest.mark.slow
+async def test_a_power_loss_of_all_nodes_breaks_no_promise(tmp_path: Path):
+    if missing := why_no_fuse():
+        pytest.skip(f"needs {missing}")
+    await chaos(tmp_path, "--fault", "power-loss-all", *SHORT)
+    (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
+    assert (report["lost"], report["violations"]) == (0, [])
+    assert [path.name for path in tmp_path.iterdir()] == ["chaos-report.json"]
+
+
+async def test_a_fault_whose_program_is_missing_is_reported_as_skipped(tmp_path: Path):
+    ran = await run_module("tests.chaos", "--fault", "slow-disk", cwd=tmp_path, env={"PATH": ""})
+    assert ran.code == 0
+    assert "slow-disk: skipped, because it needs strace" in ran.text
+    assert json.loads((tmp_path / "chaos-report.json").read_text())["skipped"] == {"slow-disk": "strace"}
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import bus_kv
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.logged import logged_in
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.status import AMNESIA_TROUBLE
 from nodes.storage.log import NodeLog
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.faultfs import CrashImage, FaultyDisk, faulty_disk
@@ -83,19 +84,24 @@ async def live(cluster: Cluster, disk: FaultyDisk) -> dict[str, int]:
     cluster.restart("n3")
     await cluster.wait_formed()
     await write()
-    await cluster.stop("n3")
+    assert AMNESIA_TROUBLE not in (await cluster.stop("n3"))[1]
     return acknowledged
 
 
 async def why_not_started(nats_url: str, image: CrashImage) -> str:
+    """Start the node without its cluster. That has gone on, so it would rightly call the image an older copy."""
     async with cluster_on(nats_url, image.path, nodes=0) as alone:
         alone.start_node("n3", data=image.path / DATA)
+        healths = []
 
         async def is_decided() -> bool:
-            return not alone.is_running("n3") or bool(await alone.bus.ask("health", timeout_s=1.0))
+            if alone.is_running("n3"):
+                healths.append(str((await alone.bus.ask("health", timeout_s=1.0)).fields))
+            return True
 
         await until(is_decided)
-        return "" if alone.is_running("n3") else alone.log("n3").splitlines()[-1]
+        lines = [*healths, *alone.log("n3").splitlines()]
+        return next((line for line in lines if AMNESIA_TROUBLE in line), "") if alone.is_running("n3") else lines[-1]
 
 
 def why_not_complete(image: CrashImage, wanted: set[str]) -> str:
@@ -109,4 +115,6 @@ def why_not_complete(image: CrashImage, wanted: set[str]) -> str:
         log.close()
     tokens += [token for entry in entries for logged in logged_in(entry) for token in logged.batch.keys]
     missing = wanted - {token[PREFIX_BYTES:].decode() for token in tokens}
+    if log.doubts:
+        return f"its log has doubts: {log.doubts}"
     return f"{len(missing)} keys are missing, such as {min(missing)}" if missing else ""

@@ -181,7 +181,8 @@ def test_saved_records_are_durable(tmp_path: Path, synced: dict[int, set[str]]) 
     """Their replica is deleted next."""
     state = State(tmp_path)
     state.do(Writer().flush(puts([b"a"])))
-    (path,) = map(Path, state.ask(SaveRecords("g1", {})))
+    (name,) = state.ask(SaveRecords("g1", {}))
+    path = Path(name)
     assert path.stat().st_ino in synced
     assert path.name in synced[tmp_path.stat().st_ino]
     state.store.close()
