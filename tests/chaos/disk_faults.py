@@ -6,20 +6,21 @@ import asyncio
 import shutil
 import sqlite3
 import struct
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from time import monotonic
 from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
+from bus_kv.protocol.status import SLOW_DISK
 from nodes.process import START_EMPTY
 from nodes.storage.log import LOG_NAME
 from tests.chaos.cluster import in_time
 from tests.support.faultfs import ALL_IO, FSYNCS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator
     from pathlib import Path
 
     from bus_kv.client.client import Client
@@ -45,8 +46,9 @@ _SALTS_OFFSET, _FRAME_HEADER_BYTES = 16, 24
 # ---- disks that hang, are slow or lose power; these need FUSE ----
 
 
-@contextmanager
-def _faulty(cluster: ChaosCluster, name: str) -> Iterator[FaultyDisk]:
+@asynccontextmanager
+async def _faulty(cluster: ChaosCluster, name: str) -> AsyncIterator[FaultyDisk]:
+    """A mended disk counts as slow for a while. Wait for that to end, or the next strike would be a second fault."""
     disk = cluster.faulty_disks[name]
     cluster.disks.blocked.add(name)
     try:
@@ -54,11 +56,14 @@ def _faulty(cluster: ChaosCluster, name: str) -> Iterator[FaultyDisk]:
     finally:
         disk.mend()
         cluster.disks.blocked.remove(name)
+    async with bus_kv.connect(options=cluster.connection) as db, in_time(f"the disk of {name} did not count as fast"):
+        while any(SLOW_DISK in reason for reason in (await db.health()).reasons):  # noqa: ASYNC110
+            await asyncio.sleep(10 * _POLL_S)
 
 
 @asynccontextmanager
 async def hung(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    with _faulty(cluster, *names) as disk:
+    async with _faulty(cluster, *names) as disk:
         disk.hang(ALL_IO if next(cluster.variants) % 2 else FSYNCS)
         yield
 
@@ -67,7 +72,7 @@ async def hung(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
 async def slow_primary(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
     """A slow primary still accepts writes, so also check that it is replaced."""
     (name,) = names
-    with _faulty(cluster, name) as disk:
+    async with _faulty(cluster, name) as disk:
         disk.delay(SLOW_FSYNC_S)
         yield
         failure = f"{name} has a slow disk, and was not replaced as the primary"
