@@ -24,7 +24,7 @@ from bus_kv.core.timers import Timers
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.amnesia import Amnesia, Doubts
+from bus_kv.protocol.amnesia import Amnesia, AmnesiaByGroup
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
 from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
@@ -137,9 +137,9 @@ class Context:
         """The reason why the state cannot write, or empty."""
         self.disk_fault, self.disk_wait_ms, self.faster_than = "", 0, list[str]()
         """`DiskWatch` sets these three fields of the heartbeat."""
-        self.doubts: Doubts = {}
+        self.amnesia: AmnesiaByGroup = {}
         """The groups with amnesia. The replicas share this object."""
-        self.doubted_epoch = 0
+        self.amnesia_epoch = 0
         """`Amnesia.epoch`."""
         self.awaits_witness = False
         """Whether the log has yet to be compared with the store. Until then no replica is sealed or opened."""
@@ -150,8 +150,8 @@ class Context:
         """This turn's `Append.deleted`."""
         self._set_aside: list[str] = []
         """This turn's `Append.set_aside`."""
-        self._is_probing = self._are_doubts_changed = False
-        """Whether this turn's `Append` is a probe, and whether it has the doubts."""
+        self._is_probing = self._is_amnesia_changed = False
+        """Whether this turn's `Append` is a probe, and whether it has `amnesia`."""
         self._ticket = 0
         self._disk_queries: dict[int, Callable[[Any], None]] = {}
         """Disk queries in progress, by ticket."""
@@ -181,13 +181,13 @@ class Context:
         self._is_probing = True
         self.when_durable(on_durable)
 
-    def store_doubts(self) -> None:
-        """Write the changed `doubts` to the log at the end of the turn."""
-        self._are_doubts_changed = True
+    def store_amnesia(self) -> None:
+        """Write the changed `amnesia` to the log at the end of the turn."""
+        self._is_amnesia_changed = True
         self.when_durable(lambda: None)
 
     def amnesia_of(self, group: str) -> Amnesia | None:
-        return Amnesia(self.doubts[group], self.doubted_epoch) if group in self.doubts else None
+        return Amnesia(self.amnesia[group], self.amnesia_epoch) if group in self.amnesia else None
 
     def forget_replica(self, group: str, keep_entries: bool) -> None:
         """Delete a replica from the log at the end of the turn."""

@@ -89,7 +89,7 @@ class NodeMachine(Context):
         self._subscriptions = Subscriptions(self)
         self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
         self.failover = Failover(self, self.membership, self.beat)
-        self._amnesia = AmnesiaGuard(self, self._map_reader.refresh, self.beat)
+        self._amnesia_guard = AmnesiaGuard(self, self._map_reader.refresh, self.beat)
         self._disk_watch = DiskWatch(self, lambda: self._appended[0][1] if self._appended else 0, self.beat)
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
@@ -124,7 +124,7 @@ class NodeMachine(Context):
             self.sql,
             self.membership.snapshots,
             self.membership,
-            self._amnesia,
+            self._amnesia_guard,
             self._disk_watch,
             self.requests,
             self.suspicions,
@@ -169,8 +169,8 @@ class NodeMachine(Context):
             case machine.Responded(correlation, body):
                 if not self.calls.on_responded(event):
                     self.gateway.on_response(correlation, body, now_ns)
-            case machine.Stored(correlation) if correlation == self._amnesia.correlation:
-                self._amnesia.on_stored(event)
+            case machine.Stored(correlation) if correlation == self._amnesia_guard.correlation:
+                self._amnesia_guard.on_stored(event)
             case machine.Stored():
                 self._on_stored(event)
             case Answered(ticket, result):
@@ -265,8 +265,8 @@ class NodeMachine(Context):
         for replica in replicas:
             log = replica.log
             added, row = log.take_rows()
-            if replica.id in self.doubts:
-                self._amnesia.end_if_caught_up(log)
+            if replica.id in self.amnesia:
+                self._amnesia_guard.end_if_caught_up(log)
             if added or row is not None:
                 appending.append(replica)
                 entries += added
@@ -296,12 +296,12 @@ class NodeMachine(Context):
             return None
         map = shard_map.document_change(self._logged_map, self.map) if is_new_map else None
         append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
-        append.doubts = {**self.doubts} if self._are_doubts_changed else None
+        append.amnesia = {**self.amnesia} if self._is_amnesia_changed else None
         append.is_probe = self._is_probing
         self._appended.append((append.ticket, self.now_ns, appending, self._after_append))
         self._logged_map = self.map
         self._deleted, self._set_aside, self._after_append = [], [], []
-        self._are_doubts_changed = self._is_probing = False
+        self._is_amnesia_changed = self._is_probing = False
         return append
 
     def _on_durable(self, ticket: int) -> None:
@@ -583,7 +583,7 @@ class NodeMachine(Context):
         self.now_ns = now_ns
         for replica in self.replicas.values():
             replica.log.lease.assume_longest_grant(now_ns)
-        self._amnesia.start()
+        self._amnesia_guard.start()
         self._presence.start()
 
     def _run(self) -> None:

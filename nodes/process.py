@@ -179,7 +179,7 @@ class NodeProcess:
         """Replay each log from the state's mark. This finishes before the node sends any message."""
         try:
             self._state.keep_only({row.group for row in self._log.replicas()})
-            self._machine.doubts.update(self._log.doubts)
+            self._machine.amnesia.update(self._log.amnesia)
             marks, clients = self._state.marks(), self._state.clients()
             self._machine.parts.update({n: m for n, m in marks.items() if is_part(n) and m.last})
             if (document := self._log.map()) is not None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeAlias,
 
 from msgspec import Struct
 
-from bus_kv.protocol.amnesia import Doubts
+from bus_kv.protocol.amnesia import AmnesiaByGroup
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.messages.snapshot import ChunkCursor
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
@@ -77,7 +77,7 @@ class Append(Struct):
     set_aside: list[str] = []
     """Groups whose promises are deleted. Their entries may exist nowhere else, so they are kept as discarded
     entries."""
-    doubts: Doubts | None = None
+    amnesia: AmnesiaByGroup | None = None
     """The groups with amnesia, if they have changed."""
     is_probe: bool = False
     """Whether to write to the disk even if there are no rows."""

@@ -145,7 +145,7 @@ class RecoveryPlan(Struct, kw_only=True):
     plan: str | None
     lost: list[str]
     unasked: list[str] = []
-    forgetful: list[str] = []
+    amnesic: list[str] = []
     """Those of `lost` that run, but may have forgotten writes."""
     groups: list[StoppedGroup]
 

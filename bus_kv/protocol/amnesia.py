@@ -23,7 +23,7 @@ AMNESIA_FORMAT = 3
 ENDS_KEY = "ends"
 """The key in the map's store."""
 
-Doubts: TypeAlias = dict[str, Position]
+AmnesiaByGroup: TypeAlias = dict[str, Position]
 """Group -> the furthest position that a node's log is known to have had, for each group with amnesia."""
 
 
@@ -62,7 +62,9 @@ def stored_ends(document: dict[str, Any] | None) -> dict[str, DiskEnds]:
         return {}
 
 
-def doubts_about(found: Mapping[str, DurableEnd], witnessed: Mapping[str, DurableEnd], before: Doubts) -> Doubts:
+def amnesia_after(
+    found: Mapping[str, DurableEnd], witnessed: Mapping[str, DurableEnd], before: AmnesiaByGroup
+) -> AmnesiaByGroup:
     """Return the amnesia of a disk that has gone back, added to that from `before`.
 
     It covers all groups. A witness is not always current, so it proves a loss, but not that the rest is intact.

@@ -339,10 +339,10 @@ class Recovery:
         id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
         # A former member may have writes that the live nodes lack.
         unasked = sorted(map.nodes.keys() - self._copies.keys() - {*lost})
-        forgetful = sorted({m.node for s in groups for m in self._forgetful(map.groups[s.group])})
-        return RecoveryPlan(plan=id if groups else None, lost=lost, unasked=unasked, forgetful=forgetful, groups=groups)
+        amnesic = sorted({m.node for s in groups for m in self._amnesic(map.groups[s.group])})
+        return RecoveryPlan(plan=id if groups else None, lost=lost, unasked=unasked, amnesic=amnesic, groups=groups)
 
-    def _forgetful(self, group: Group) -> list[Member]:
+    def _amnesic(self, group: Group) -> list[Member]:
         return [m for m in _last_members(group) if self._view.is_up(m) and self._view.amnesia(group.id, m)]
 
     def _copies_of(self, group: Group) -> list[RemainingReplica]:
@@ -358,7 +358,7 @@ class Recovery:
         return sorted(copies, key=lambda copy: (copy.is_whole, copy.last), reverse=True)
 
     def _describe(self, group: Group, map: ShardMap) -> StoppedGroup:
-        lost = [member for member in _last_members(group) if not self._view.is_up(member)] + self._forgetful(group)
+        lost = [member for member in _last_members(group) if not self._view.is_up(member)] + self._amnesic(group)
         copies, heard = self._copies_of(group), self._last_reported(group, lost)
         missing = max(heard.last[1] - (copies[0].last[1] if copies else 0), 0) if heard else None
         nodes, shards = sorted([member.node for member in lost]), [shard.id for shard in map.shards_of(group.id)]

@@ -270,7 +270,7 @@ class Attempt:
             return
         if not self.is_sealed:  # one quorum is enough, so later replies do not prolong the wait
             self.lease_ends_ns = max(self.lease_ends_ns, now_ns + reply.lease_rest_ms * MILLISECOND_NS)
-        self.seals.add(member, reply.last, reply.doubt)
+        self.seals.add(member, reply.last, reply.amnesia)
 
     @property
     def is_sealed(self) -> bool:

@@ -89,14 +89,14 @@ class Seals:
     group: Group
     ends: dict[Member, Position] = field(default_factory=dict)
     """Member -> the end of its log."""
-    doubts: dict[Member, Position] = field(default_factory=dict)
+    amnesia: dict[Member, Position] = field(default_factory=dict)
     """Member with amnesia -> the furthest position that its log is known to have had."""
 
-    def add(self, member: Member, end: Position, doubt: Position | None) -> None:
+    def add(self, member: Member, end: Position, amnesia: Position | None) -> None:
         self.ends[member] = end
         # In a forced recovery an operator has given up what is forgotten.
-        if doubt is not None and self.group.recovered <= self.group.served_epoch:
-            self.doubts[member] = doubt
+        if amnesia is not None and self.group.recovered <= self.group.served_epoch:
+            self.amnesia[member] = amnesia
 
     @property
     def are_quorum(self) -> bool:
@@ -107,16 +107,16 @@ class Seals:
         single member (R15).
         """
         last = self.group.served
-        if last is None or last.is_seal_quorum(self.ends.keys() - self.doubts.keys()):
+        if last is None or last.is_seal_quorum(self.ends.keys() - self.amnesia.keys()):
             return True
         is_everyone = len(last.members) > 1 and self.ends.keys() >= {*last.members}
-        return is_everyone and max(self.ends.values()) >= max(self.doubts.values())
+        return is_everyone and max(self.ends.values()) >= max(self.amnesia.values())
 
     @property
     def have_primary(self) -> bool:
         """Whether the primary is sealed, and remembers its log. Nothing was committed without its disk (R3)."""
         last = self.group.served
-        return last is not None and last.primary in {m.node for m in self.ends.keys() - self.doubts.keys()}
+        return last is not None and last.primary in {m.node for m in self.ends.keys() - self.amnesia.keys()}
 
 
 def expected_seals(group: Group, members: Iterable[Member], view: ClusterView) -> Seals:

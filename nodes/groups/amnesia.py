@@ -14,13 +14,13 @@ from collections.abc import Callable
 
 from bus_kv.core.machine import Note, Stored, StoreGet
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.amnesia import ENDS_KEY, NO_END, DurableEnd, doubts_about, stored_ends
+from bus_kv.protocol.amnesia import ENDS_KEY, NO_END, DurableEnd, amnesia_after, stored_ends
 from nodes.context import Context, TimedComponent
 from nodes.replication.log import ReplicatedLog
 
 
 class AmnesiaGuard(TimedComponent):
-    """Keeps `Context.doubts`, `doubted_epoch` and `awaits_witness`."""
+    """Keeps `Context.amnesia`, `amnesia_epoch` and `awaits_witness`."""
 
     def __init__(
         self, node: Context, refresh_map: Callable[[Callable[[bool], None]], None], beat: Callable[[], None]
@@ -39,7 +39,7 @@ class AmnesiaGuard(TimedComponent):
         self._found = {id: DurableEnd(replica.log.epoch, replica.log.last) for id, replica in node.replicas.items()}
         node.awaits_witness = True
         self._read_ends()
-        if node.doubts:
+        if node.amnesia:
             self._announce("its log has lost its end")
 
     def on_deadline(self, now_ns: int) -> None:
@@ -63,14 +63,14 @@ class AmnesiaGuard(TimedComponent):
             return
         ends = {id: end for id, end in own.ends.items() if not node.map.has_deleted(id, end.promised)}
         if any(self._found.get(id, NO_END) < end for id, end in ends.items()):
-            node.doubts.update(doubts_about(self._found, ends, node.doubts))
-            node.store_doubts()
+            node.amnesia.update(amnesia_after(self._found, ends, node.amnesia))
+            node.store_amnesia()
             self._announce("its data directory is an older copy, or its log has lost its end")
 
     def _announce(self, why: str) -> None:
         node = self._node
         node.warn(
-            f"this node may have forgotten writes: {why}. It has no vote in {', '.join(node.doubts)} until it has "
+            f"this node may have forgotten writes: {why}. It has no vote in {', '.join(node.amnesia)} until it has "
             "caught up with the other members (docs/how-to/lost-disk.md)"
         )
         self._send_heartbeat()
@@ -82,17 +82,17 @@ class AmnesiaGuard(TimedComponent):
         if not is_read:
             self.timers.start("map", node.now_ns + node.knobs.step_retry_ms * MILLISECOND_NS)
             return
-        node.doubted_epoch = node.doubted_epoch or node.map.last_epoch
-        for id in [id for id in node.doubts if id not in node.map.groups and id not in node.replicas]:
-            del node.doubts[id]
-            node.store_doubts()
+        node.amnesia_epoch = node.amnesia_epoch or node.map.last_epoch
+        for id in [id for id in node.amnesia if id not in node.map.groups and id not in node.replicas]:
+            del node.amnesia[id]
+            node.store_amnesia()
         self._send_heartbeat()
 
     def end_if_caught_up(self, log: ReplicatedLog) -> None:
         """End the amnesia of a replica in the same transaction as its new entries. No vote precedes their fsync."""
         node = self._node
-        if 0 < node.doubted_epoch < log.last[0]:
-            del node.doubts[log.group.id]
-            node.store_doubts()
+        if 0 < node.amnesia_epoch < log.last[0]:
+            del node.amnesia[log.group.id]
+            node.store_amnesia()
             node.add_effect(Note(f"this node has caught up with group {log.group.id}, and votes again"))
             self._send_heartbeat()

@@ -85,7 +85,7 @@ class Failover:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
         report = Sealed(group.id, *attempt, log.last, log.lease.rest_ms(self._node.now_ns))
-        report.doubt = self._node.doubts.get(group.id)
+        report.amnesia = self._node.amnesia.get(group.id)
         self._node.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:

@@ -91,7 +91,7 @@ class Membership(TimedComponent):
             start_snapshot=partial(self.snapshots.start, group.id),
             announce=lambda event: node.add_effect(Publish(subject, msgspec.json.encode(event))),
             trace=trace,
-            doubts=node.doubts,
+            amnesia=node.amnesia,
         )
         recovered = replace(recovered or Recovered(), parts=node.parts)
         replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)

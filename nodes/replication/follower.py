@@ -185,7 +185,7 @@ class Follower:
         # The primary's commit counts only as far as the logs match. Beyond that this log may have other entries.
         if (commit_seq := min(self._primary_commit, match)) > log.commit_seq:
             log.mark_committed(commit_seq)
-        if log.group.id in log.environment.doubts:
+        if log.group.id in log.environment.amnesia:
             return log.commit_seq > log.applied_seq  # it may have forgotten the promise of a later epoch (R15)
         self._first_ack_ns = self._first_ack_ns or now_ns
         if match >= self._primary_commit:

@@ -88,7 +88,7 @@ class Environment:
     """Publish a failover event of the group."""
     trace: Callable[[str, TraceContext], None] = lambda _name, _context: None
     """Start a span that ends when this turn's entries are durable."""
-    doubts: Container[str] = ()
+    amnesia: Container[str] = ()
     """The groups in which this node has amnesia."""
 
 

@@ -76,6 +76,6 @@ def _is_stopped(group: Group, map: ShardMap, beats: Beats) -> bool:
 
 def amnesia_trouble(beat: Heartbeat, map: ShardMap) -> str:
     """Name the groups that cannot count on a member because of its amnesia, or return ""."""
-    own, doubted = Member(beat.node, beat.incarnation), [map.groups.get(r.id) for r in beat.groups if r.amnesia]
-    ids = [group.id for group in doubted if group and own in (group.served or group).members]
+    own, groups = Member(beat.node, beat.incarnation), [map.groups.get(r.id) for r in beat.groups if r.amnesia]
+    ids = [group.id for group in groups if group and own in (group.served or group).members]
     return f"{AMNESIA_TROUBLE} of {', '.join(ids[:10])}, so it has no vote until it has caught up" if ids else ""

@@ -7,7 +7,7 @@ If the disk is full, the thread retries until there is space. Any other disk err
 the file are unknown after a failed fsync.
 
 SQLite ends its WAL silently at a bad byte. So each commit is noted in another file (note.py). A log that ends before
-its note, or whose WAL shows damage, opens with `doubts`.
+its note, or whose WAL shows damage, opens with `amnesia`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from bus_kv.core import disk
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
 from bus_kv.core.machine import AppendCompleted, AppendStalled, Event
-from bus_kv.protocol.amnesia import AMNESIA_FORMAT, NO_END, Doubts, DurableEnd, doubts_about
+from bus_kv.protocol.amnesia import AMNESIA_FORMAT, NO_END, AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
@@ -98,7 +98,7 @@ class NodeLog:
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
         self._format = FORMAT_OLDEST
-        self.doubts: Doubts = {}
+        self.amnesia: AmnesiaByGroup = {}
         """The groups with amnesia, as of the opening (R15)."""
         self._note: LogNote
         self._note_writer: NoteWriter | None = None
@@ -181,7 +181,7 @@ class NodeLog:
         """Write the appends in one transaction. SQLite fsyncs before the commit returns (synchronous = FULL)."""
         rows = [row for append in appends for row in append.entries]
         entries = [row for row in rows if isinstance(row, EntryRow)]
-        has_metadata = any(a.replicas or a.map or a.deleted or a.set_aside or a.doubts is not None for a in appends)
+        has_metadata = any(a.replicas or a.map or a.deleted or a.set_aside or a.amnesia is not None for a in appends)
         if has_metadata or len(entries) < len(rows) or len(rows) > ONE_STATEMENT_ENTRIES_MAX:
             self._commit_statements(appends, rows)
         elif entries:  # the usual case
@@ -222,8 +222,8 @@ class NodeLog:
         for append in appends:
             if append.map:
                 self._put_map(append.map)
-            if append.doubts is not None:
-                self._put_meta("doubts", json.dumps(append.doubts))
+            if append.amnesia is not None:
+                self._put_meta("amnesia", json.dumps(append.amnesia))
         self._put_meta("generation", str(self._note.generation + 1))
         ends = self._read_ends()
         self._db.execute("COMMIT")
@@ -382,11 +382,13 @@ class NodeLog:
             raise DiskError(f"the log {self.path} cannot be read: {error.strerror}") from None
 
     def _check_end(self, is_wal_damaged: bool) -> None:
-        """Compare the log with its note, and record any doubt before a write or a new note deletes the evidence."""
+        """Compare the log with its note, and record any amnesia before a write or a new note deletes the evidence."""
         meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
         noted = read_note(self.path.parent)
         try:
-            self.doubts = {group: (epoch, seq) for group, (epoch, seq) in json.loads(meta.get("doubts", "{}")).items()}
+            self.amnesia = {
+                group: (epoch, seq) for group, (epoch, seq) in json.loads(meta.get("amnesia", "{}")).items()
+            }
             found = self._note = LogNote(self.incarnation, int(meta.get("generation", 0)), self._read_ends())
         except (ValueError, TypeError, AttributeError) as error:
             raise _damaged(self.path, repr(error)) from None
@@ -397,9 +399,9 @@ class NodeLog:
         if is_wal_damaged or (noted and noted.is_beyond(found)):
             if self._db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
                 raise _damaged(self.path, "it has lost its end, and has a bad page")
-            self.doubts = doubts_about(found.ends, noted.ends if noted else {}, self.doubts)
-            self._put_meta("doubts", json.dumps(self.doubts))
-        if self.doubts and self._format < AMNESIA_FORMAT and not noted:
+            self.amnesia = amnesia_after(found.ends, noted.ends if noted else {}, self.amnesia)
+            self._put_meta("amnesia", json.dumps(self.amnesia))
+        if self.amnesia and self._format < AMNESIA_FORMAT and not noted:
             raise _damaged(self.path, "its write-ahead log has lost commits")
         self._write_note()
 

@@ -83,7 +83,7 @@ def only_one_other_has_the_write(
     assert not health["serving"]
     assert any(reason.startswith("node n1 may have forgotten writes of g1") for reason in health["reasons"])
     plan = request(story, "recover")
-    assert (plan["lost"], plan["forgetful"]) == (["n1", "n2"], ["n1"])
+    assert (plan["lost"], plan["amnesic"]) == (["n1", "n2"], ["n1"])
     vars(first).pop("_ask_store", None)
     cluster.start_node(second)
     story.until(lambda: cluster.is_at_rest)
@@ -118,17 +118,17 @@ def a_forgotten_promise_confirms_no_read() -> None:
     """n1 is replaced without knowing it. n3 forgets the failover, and hears n1 again."""
     stage = Move()
     stage.lead("n1")
-    cluster, (old, other, forgetful) = stage.cluster, stage.cluster.nodes
-    image = disk_of(forgetful).image()
+    cluster, (old, other, amnesic) = stage.cluster, stage.cluster.nodes
+    image = disk_of(amnesic).image()
     old.cut_in = old.cut_out = True
     assert stage.request("put", key="p", value="second")["version"] > stage.first
-    for process in (other, forgetful, *cluster.coordinators):
+    for process in (other, amnesic, *cluster.coordinators):
         process.crash()
-    assert cluster.forget(forgetful, image, is_whole_disk=False)
+    assert cluster.forget(amnesic, image, is_whole_disk=False)
     stage.is_lost = lambda to, fields: to == "n1" and fields.get("type") != "notices"
     old._ask_store = lambda _: None  # type: ignore[method-assign,assignment]
     old.cut_in = old.cut_out = False
-    cluster.start_node(forgetful)
+    cluster.start_node(amnesic)
     stage.rest(3000)
     assert "code" in ask(stage, old, "get", key="p")
     assert "code" in ask(stage, old, "put", key="p", value="third")
@@ -161,7 +161,7 @@ def only_an_operator_gives_up_what_all_have_forgotten(nodes: int = 3) -> None:
     story = all_members_forget(keeper=None, nodes=nodes)
     assert isinstance(read(story, "apple"), BusKVError)
     plan = request(story, "recover")
-    assert plan["forgetful"] == plan["lost"] == [node.name for node in story.cluster.nodes]
+    assert plan["amnesic"] == plan["lost"] == [node.name for node in story.cluster.nodes]
     assert plan["groups"][0]["missing"] == 1
     assert request(story, "recover", plan=plan["plan"], lost=plan["lost"])["recovered"]
     story.until(lambda: story.cluster.is_at_rest)
@@ -184,8 +184,8 @@ def test_with_the_others_up_the_amnesia_ends_by_itself(victim: int) -> None:
     assert cluster.forget(node, image, is_whole_disk=False)
     cluster.start_node(node)
     assert isinstance(node.machine, NodeMachine)
-    assert node.machine.doubts
-    story.until(lambda: cluster.is_at_rest and not disk_of(node).doubts, seconds=3)
+    assert node.machine.amnesia
+    story.until(lambda: cluster.is_at_rest and not disk_of(node).amnesia, seconds=3)
     assert read(story, "apple") == b"1"
     check_groups(cluster)
 
@@ -204,11 +204,11 @@ def a_kill_before_the_fsync_of_a_promise_raises_no_alarm() -> None:
 
 
 STORIES: list[tuple[Callable[[], None], Callable[[pytest.MonkeyPatch], None]]] = [
-    (a_majority_with_amnesia_is_none, planted.a_doubtful_seal_is_a_vote),
-    (a_majority_with_amnesia_is_none, planted.a_doubtful_primary_is_sealed_alone),
+    (a_majority_with_amnesia_is_none, planted.an_amnesic_seal_is_a_vote),
+    (a_majority_with_amnesia_is_none, planted.an_amnesic_primary_is_sealed_alone),
     (an_older_image_is_noticed, planted.the_stored_ends_are_ignored),
     (a_node_that_cannot_read_the_store_has_no_vote, planted.seals_precede_the_check),
-    (a_forgotten_promise_confirms_no_read, planted.a_doubtful_replica_acknowledges),
+    (a_forgotten_promise_confirms_no_read, planted.an_amnesic_replica_acknowledges),
     (a_forgotten_promise_confirms_no_read, planted.any_epoch_ends_the_amnesia),
     (only_an_operator_gives_up_what_all_have_forgotten, planted.all_seals_are_enough),
     (a_kill_before_the_fsync_of_a_promise_raises_no_alarm, planted.promises_are_reported_before_their_fsync),
@@ -237,8 +237,8 @@ def test_seeds_with_amnesia_keep_every_guarantee(seeds: range) -> None:
 
 @pytest.mark.slow
 def test_the_checkers_notice_a_forgotten_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    planted.a_doubtful_seal_is_a_vote(monkeypatch)
-    expect_violation(planted.a_doubtful_seal_is_a_vote, "R2|R3|durability", has_amnesia=True)
+    planted.an_amnesic_seal_is_a_vote(monkeypatch)
+    expect_violation(planted.an_amnesic_seal_is_a_vote, "R2|R3|durability", has_amnesia=True)
 
 
 def test_a_heartbeat_with_an_impossible_end_raises_no_alarm() -> None:

@@ -24,7 +24,7 @@ class Sealed(Message, tag="sealed"):
     """The end of its log."""
     lease_rest_ms: Count = 0
     """What is left of the read leases that it has granted. The old primary may answer reads that long (RL3)."""
-    doubt: Position | None = None
+    amnesia: Position | None = None
     """With amnesia: the furthest position that its log is known to have had. The seal is then no vote (R15)."""
 
 

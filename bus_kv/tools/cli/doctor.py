@@ -236,7 +236,7 @@ async def _serving(db: Client, health: Health, map: PublicMap) -> Finding:
         return Finding("service", False, found, advice)
     steps = ["`bus-kv recover`"] if any(group.copies for group in plan.groups) else []
     steps += _steps_to_restore(plan, map)
-    names = ", ".join([node for node in (*plan.lost, *plan.unasked) if node not in plan.forgetful])
+    names = ", ".join([node for node in (*plan.lost, *plan.unasked) if node not in plan.amnesic])
     advice = f"start {names} with the existing data; if it is permanently lost, run "
     if not names:
         advice = "no other node can have the forgotten writes; to go on without them, run "
@@ -377,9 +377,9 @@ def _print_plan(call: Call, found: RecoveryPlan, map: PublicMap) -> None:
     columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
     call.out.table(columns, rows)
     call.out.line()
-    if found.forgetful:
-        call.out.line(f"These nodes run, but may have forgotten writes: {', '.join(found.forgetful)}.")
-    if found.forgetful != found.lost:
+    if found.amnesic:
+        call.out.line(f"These nodes run, but may have forgotten writes: {', '.join(found.amnesic)}.")
+    if found.amnesic != found.lost:
         call.out.line("If one of these disks still exists, start its node instead.")
     if unasked := found.unasked:
         call.out.line(f"Nodes that are down may have a better replica: start {', '.join(unasked)} first.")

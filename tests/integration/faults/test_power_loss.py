@@ -115,6 +115,6 @@ def why_not_complete(image: CrashImage, wanted: set[str]) -> str:
         log.close()
     tokens += [token for entry in entries for logged in logged_in(entry) for token in logged.batch.keys]
     missing = wanted - {token[PREFIX_BYTES:].decode() for token in tokens}
-    if log.doubts:
-        return f"its log has doubts: {log.doubts}"
+    if log.amnesia:
+        return f"its log has amnesia: {log.amnesia}"
     return f"{len(missing)} keys are missing, such as {min(missing)}" if missing else ""

@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from nodes.replication.log import ReplicatedLog
 
 
-def a_doubtful_seal_is_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(self: Seals, member: Member, end: Position, _doubt: Position | None) -> None:
+def an_amnesic_seal_is_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    def add(self: Seals, member: Member, end: Position, _amnesia: Position | None) -> None:
         self.ends[member] = end
 
     monkeypatch.setattr(Seals, "add", add)
 
 
-def a_doubtful_primary_is_sealed_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def an_amnesic_primary_is_sealed_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     def have_primary(self: Seals) -> bool:
         return self.group.served is not None and self.group.served.primary in {m.node for m in self.ends}
 
@@ -40,7 +40,7 @@ def a_doubtful_primary_is_sealed_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 def all_seals_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     """If all members are sealed, their logs are not compared with the witnesses."""
     add = Seals.add
-    monkeypatch.setattr(Seals, "add", lambda self, member, end, doubt: add(self, member, end, doubt and (0, 0)))
+    monkeypatch.setattr(Seals, "add", lambda self, member, end, amnesia: add(self, member, end, amnesia and (0, 0)))
 
 
 def the_stored_ends_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,12 +58,12 @@ def seals_precede_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AmnesiaGuard, "start", hasty)
 
 
-def a_doubtful_replica_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
+def an_amnesic_replica_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
     new_replica = Membership.new_replica
 
     def trusting(self: Membership, group: Group, recovered: Recovered | None = None) -> Replica:
         replica = new_replica(self, group, recovered)
-        replica.log.environment.doubts = ()
+        replica.log.environment.amnesia = ()
         return replica
 
     monkeypatch.setattr(Membership, "new_replica", trusting)
@@ -73,7 +73,7 @@ def any_epoch_ends_the_amnesia(monkeypatch: pytest.MonkeyPatch) -> None:
     end = AmnesiaGuard.end_if_caught_up
 
     def hasty(self: AmnesiaGuard, log: ReplicatedLog) -> None:
-        self._node.doubted_epoch = log.last[0] - 1 if log.follower.primary else 0
+        self._node.amnesia_epoch = log.last[0] - 1 if log.follower.primary else 0
         end(self, log)
 
     monkeypatch.setattr(AmnesiaGuard, "end_if_caught_up", hasty)

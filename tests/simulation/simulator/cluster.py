@@ -408,7 +408,7 @@ class Cluster:
         ends = {(r.log.last, r.log.applied_seq) if r else None for r in replicas}
         is_busy = any([r and (r.store.locks or _is_counting(r)) for r in replicas])
         is_whole = len(group.members) == wanted and not group.learners and len(ends) == 1
-        is_whole = is_whole and not any([r and group.id in r.log.environment.doubts for r in replicas])
+        is_whole = is_whole and not any([r and group.id in r.log.environment.amnesia for r in replicas])
         is_whole = is_whole and group.move is None and not (is_busy or group.reconcile or group.carries)
         return is_whole and self._keeps_time(group)
 
@@ -498,7 +498,7 @@ class Cluster:
 def _restore(machine: NodeMachine, disk: Disk) -> None:
     """Load a node's disk into its machine, as the real process does at start."""
     disk.check_end()
-    machine.doubts.update(disk.doubts)
+    machine.amnesia.update(disk.amnesia)
     if disk.map is not None:
         machine.restore_map(disk.map)
     if disk.lacks_part(disk.state.marks):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.core.disk import DiscardedRead, LogPage, Mark, Trim, Truncation
 from bus_kv.core.machine import AppendCompleted, AppendStalled
-from bus_kv.protocol.amnesia import Doubts, DurableEnd, doubts_about
+from bus_kv.protocol.amnesia import AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from nodes.groups.hand_over import lacks_part
@@ -42,7 +42,7 @@ class Image(NamedTuple):
     discarded: dict[str, list[tuple[int, EntryRow]]]
     replicas: dict[str, ReplicaRow]
     map: dict[str, Any] | None
-    doubts: Doubts
+    amnesia: AmnesiaByGroup
     note: LogNote
     state: bytes
 
@@ -73,12 +73,12 @@ class Disk:
         self.full_until_ns = 0
         self.slow_until_ns = self.fsync_ns = 0
         """Until this time, each fsync takes that long."""
-        self.doubts: Doubts = {}
+        self.amnesia: AmnesiaByGroup = {}
         self._generation = 0
         self._note = self._as_note()
         self.is_older_image = False
         """Whether the disk was replaced by an older image, and has not recorded that yet."""
-        self.may_doubt = False
+        self.has_forgotten = False
         """Whether the disk has ever forgotten anything."""
 
     def _as_note(self) -> LogNote:
@@ -90,27 +90,27 @@ class Disk:
         """Compare the log with its note, as `NodeLog` does when it opens."""
         found = self._as_note()
         if self._note.is_beyond(found):
-            self._store_doubts(doubts_about(found.ends, self._note.ends, self.doubts))
+            self._store_amnesia(amnesia_after(found.ends, self._note.ends, self.amnesia))
         self._note = found
 
-    def _store_doubts(self, doubts: Doubts) -> None:
-        if not self.may_doubt:
-            raise Violation(f"R16: {self._name} raises a false alarm: {doubts}")
-        self.doubts, self.is_older_image = doubts, False
+    def _store_amnesia(self, amnesia: AmnesiaByGroup) -> None:
+        if not self.has_forgotten:
+            raise Violation(f"R16: {self._name} raises a false alarm: {amnesia}")
+        self.amnesia, self.is_older_image = amnesia, False
 
     def image(self) -> Image:
         entries = {group: [*rows] for group, rows in self.entries.items()}
         discarded = {group: [*rows] for group, rows in self.discarded.items()}
         state = pickle.dumps(self.state.groups)
-        return Image(entries, discarded, {**self.replicas}, self.map, self.doubts, self._as_note(), state)
+        return Image(entries, discarded, {**self.replicas}, self.map, self.amnesia, self._as_note(), state)
 
     def is_noted_beyond(self, image: Image) -> bool:
         return self._note.is_beyond(image.note)
 
     def put_back(self, image: Image, is_whole_disk: bool) -> None:
         """Replace the log by an older one. Without `is_whole_disk` the note stays, and the state too if it can."""
-        self.entries, self.discarded, self.replicas, self.map, self.doubts, note, state = image
-        self._generation, self.is_older_image, self.may_doubt = note.generation, is_whole_disk, True
+        self.entries, self.discarded, self.replicas, self.map, self.amnesia, note, state = image
+        self._generation, self.is_older_image, self.has_forgotten = note.generation, is_whole_disk, True
         if is_whole_disk:
             self._note = note
         self.state.put_back(state if is_whole_disk or not self.can_replay(self.state.marks) else None)
@@ -176,10 +176,10 @@ class Disk:
                 self.entries.pop(group, None)
                 self.replicas.pop(group, None)
             self._forget(append.deleted)
-            if append.doubts is not None:
-                self._store_doubts(append.doubts)
+            if append.amnesia is not None:
+                self._store_amnesia(append.amnesia)
             has_metadata = append.replicas or append.map or append.deleted or append.set_aside
-            if has_metadata or append.doubts is not None or any(isinstance(r, Truncation) for r in append.entries):
+            if has_metadata or append.amnesia is not None or any(isinstance(r, Truncation) for r in append.entries):
                 self._generation += 1
             if append.map is not None:
                 shards = (self.map or {}).get("shards", {}) | append.map["shards"]

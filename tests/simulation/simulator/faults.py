@@ -190,15 +190,15 @@ class Faults:
                 node.disk.slow_until_ns, node.disk.fsync_ns = self._world.now_ns + self._duration_ns(6), fsync_ns
 
     @property
-    def _forgetful(self) -> set[str]:
+    def _amnesic(self) -> set[str]:
         """The incarnations of the disks that have forgotten something, and have not caught up yet."""
-        return {disk.incarnation for disk in self._cluster.disks if disk.doubts or disk.is_older_image} - self.lost
+        return {disk.incarnation for disk in self._cluster.disks if disk.amnesia or disk.is_older_image} - self.lost
 
     def can_spare(self, disk: Disk) -> bool:
         """Return whether every group has all its writes without this disk, and can go on without an operator."""
         if self._store.has_forgotten:
             return False
-        lost, groups = self.lost | self._forgetful | {disk.incarnation}, self._cluster.map().groups.values()
+        lost, groups = self.lost | self._amnesic | {disk.incarnation}, self._cluster.map().groups.values()
         records = (*self._store.keepers.values(), *groups)
         return all(_keeps_a_copy(g, lost) and _keeps_a_copy(g.served or g, lost) for g in records)
 
@@ -208,7 +208,7 @@ class Faults:
         The group may have fewer members by now. It then needs `recover`, which has to find every such write. No disk
         is lost after the store has lost changes, because it may hold their only trace (R10).
         """
-        if process.disk is None or self._store.has_forgotten or (self._forgetful and not self.can_spare(process.disk)):
+        if process.disk is None or self._store.has_forgotten or (self._amnesic and not self.can_spare(process.disk)):
             return
         lost, groups = self.lost | {process.disk.incarnation}, self._cluster.map().groups.values()
         attempts = [group for group in groups if group.state is not GroupState.ACTIVE]
@@ -242,7 +242,7 @@ class Faults:
     def _forget(self, process: Process) -> None:
         """Roll the store back, once per run, and only as far as replicas are sure to notice (R10)."""
         del process
-        if self._store.has_forgotten or self.needs_recovery or self._forgetful:
+        if self._store.has_forgotten or self.needs_recovery or self._amnesic:
             return
         count = self._random.randint(1, 8)
         while count and not (self._has_same_ranges(count) and self._is_noticed(self._store.before("map", count))):
@@ -254,7 +254,7 @@ class Faults:
     def _wipe(self, process: Process) -> None:
         """Corrupt the stored map. Coordinators restore it if that is safe; the operator helps only after healing."""
         del process
-        if self._cluster.map().groups and not (self._store.has_forgotten or self.needs_recovery or self._forgetful):
+        if self._cluster.map().groups and not (self._store.has_forgotten or self.needs_recovery or self._amnesic):
             self._world.note("store", "has junk in place of the map")
             self._store.wipe("map")
 

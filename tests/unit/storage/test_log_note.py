@@ -1,4 +1,4 @@
-"""A log that has forgotten its end opens with doubts, and no other log does (R16)."""
+"""A log that has forgotten its end opens with amnesia, and no other log does (R16)."""
 
 import shutil
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Trim, Truncation
-from bus_kv.protocol.amnesia import AMNESIA_FORMAT, Doubts
+from bus_kv.protocol.amnesia import AMNESIA_FORMAT, AmnesiaByGroup
 from nodes.storage.log import LOG_NAME, DiskError, NodeLog
 from nodes.storage.note import NOTE_NAME, SLOT_BYTES, read_note
 from tests.support.damage import LOG_DAMAGE, flip, hide_replica
@@ -49,35 +49,35 @@ def killed(tmp_path: Path) -> Path:
         return written.killed()
 
 
-def doubts_of(directory: Path) -> Doubts:
+def amnesia_of(directory: Path) -> AmnesiaByGroup:
     with closing(NodeLog(directory, "n1")) as log:
-        return log.doubts
+        return log.amnesia
 
 
-def test_a_kill_raises_no_doubt(killed: Path) -> None:
-    assert [doubts_of(killed), doubts_of(killed)] == [{}, {}]
+def test_a_kill_is_no_amnesia(killed: Path) -> None:
+    assert [amnesia_of(killed), amnesia_of(killed)] == [{}, {}]
 
 
 @pytest.mark.parametrize("damage", LOG_DAMAGE.values(), ids=LOG_DAMAGE)
-def test_a_lost_end_raises_a_doubt_that_outlasts_restarts(killed: Path, damage: Callable[[Path], object]) -> None:
+def test_a_lost_end_is_amnesia_that_outlasts_restarts(killed: Path, damage: Callable[[Path], object]) -> None:
     damage(killed)
-    assert [doubts_of(killed), doubts_of(killed)] == [{"g1": END}] * 2
+    assert [amnesia_of(killed), amnesia_of(killed)] == [{"g1": END}] * 2
 
 
-def test_the_machine_ends_a_doubt(killed: Path) -> None:
+def test_the_machine_ends_the_amnesia(killed: Path) -> None:
     LOG_DAMAGE["truncated WAL"](killed)
     log = Log(killed)
-    log.log.append(Append(1, [], [], doubts={}))
+    log.log.append(Append(1, [], [], amnesia={}))
     log.until_completed(1)
     log.log.close()
-    assert doubts_of(killed) == {}
+    assert amnesia_of(killed) == {}
 
 
 @pytest.mark.parametrize("at", [*range(0, 32, 4), 20_000])
-def test_a_damaged_wal_raises_a_doubt_without_a_note(killed: Path, at: int) -> None:
+def test_a_damaged_wal_is_amnesia_without_a_note(killed: Path, at: int) -> None:
     (killed / NOTE_NAME).unlink()
     flip(killed / f"{LOG_NAME}-wal", at + 1)
-    assert [[*doubts_of(killed)], [*doubts_of(killed)]] == [["g1"], ["g1"]]
+    assert [[*amnesia_of(killed)], [*amnesia_of(killed)]] == [["g1"], ["g1"]]
 
 
 @pytest.mark.parametrize("has_note", [True, False])
@@ -87,15 +87,15 @@ def test_a_hidden_promise_is_damage(killed: Path, has_note: bool) -> None:
         (killed / NOTE_NAME).unlink()
     for _ in range(2):
         with pytest.raises(DiskError, match="is damaged"):
-            doubts_of(killed)
+            amnesia_of(killed)
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\xff" * 100, bytes(2 * SLOT_BYTES)], ids=lambda c: str(c)[:12])
-def test_a_missing_or_unreadable_note_raises_no_doubt(killed: Path, content: bytes | None) -> None:
+def test_a_missing_or_unreadable_note_is_no_amnesia(killed: Path, content: bytes | None) -> None:
     (killed / NOTE_NAME).unlink()
     if content is not None:
         (killed / NOTE_NAME).write_bytes(content)
-    assert doubts_of(killed) == {}
+    assert amnesia_of(killed) == {}
 
 
 @pytest.mark.parametrize("slot", [0, SLOT_BYTES])
@@ -116,13 +116,13 @@ def test_a_torn_slot_leaves_the_other(killed: Path, slot: int) -> None:
     ],
     ids=["truncated", "emptied", "deleted", "set aside"],
 )
-def test_a_log_that_shrinks_raises_no_doubt_even_if_its_note_is_late(tmp_path: Path, append: Append) -> None:
+def test_a_log_that_shrinks_is_no_amnesia_even_if_its_note_is_late(tmp_path: Path, append: Append) -> None:
     written = Written(tmp_path / "data")
     with closing(written.log):
         late = (tmp_path / "data" / NOTE_NAME).read_bytes()
         written.commit(append)
         (written.killed("late") / NOTE_NAME).write_bytes(late)
-        assert [doubts_of(tmp_path / "late"), doubts_of(written.killed())] == [{}, {}]
+        assert [amnesia_of(tmp_path / "late"), amnesia_of(written.killed())] == [{}, {}]
 
 
 def test_an_emptied_log_forgets_its_trim(tmp_path: Path) -> None:
@@ -133,20 +133,20 @@ def test_an_emptied_log_forgets_its_trim(tmp_path: Path) -> None:
         for seq in range(1, 21):
             written.commit(Append(0, [EntryRow("g1", seq, 1, b"x")], []))
         with closing(NodeLog(written.killed(), "n1")) as log:
-            assert (len([*log.entries("g1")]), log.doubts) == (20, {})
+            assert (len([*log.entries("g1")]), log.amnesia) == (20, {})
 
 
-def test_a_forgotten_promise_raises_a_doubt(tmp_path: Path) -> None:
+def test_a_forgotten_promise_is_amnesia(tmp_path: Path) -> None:
     written = Written(tmp_path / "data")
     with closing(written.log):
         before = written.killed()
         written.commit(Append(0, [], [ReplicaRow("g1", 2, "b", 0, {})]))
         shutil.copy(tmp_path / "data" / NOTE_NAME, before)
-    assert doubts_of(before) == {"g1": END}
+    assert amnesia_of(before) == {"g1": END}
 
 
 def test_the_previous_format_has_no_note_and_refuses_a_damaged_wal_every_time(tmp_path: Path) -> None:
-    """The previous release may still use the directory, and its coordinators know no doubts."""
+    """The previous release may still use the directory, and its coordinators know no amnesia."""
     written = Written(tmp_path / "data", AMNESIA_FORMAT - 1)
     with closing(written.log):
         killed = written.killed()
@@ -154,4 +154,4 @@ def test_the_previous_format_has_no_note_and_refuses_a_damaged_wal_every_time(tm
     LOG_DAMAGE["bit in the WAL's header"](killed)
     for _ in range(2):
         with pytest.raises(DiskError, match="is damaged"):
-            doubts_of(killed)
+            amnesia_of(killed)
