@@ -100,7 +100,7 @@ import os, sys, pathlib, threading
 from tests.support.faultfs import FaultyDisk
 disk = FaultyDisk(pathlib.Path(sys.argv[1]))
 disk.hang()
-threading.Thread(target=os.fsync, args=[os.open(disk.path, os.O_RDONLY)]).start()
+threading.Thread(target=os.fsync, args=[os.open(disk.path / "file", os.O_CREAT)]).start()
 while not disk.held():
     pass
 print(flush=True)
