@@ -178,7 +178,9 @@ class NodeProcess:
     def _restore(self) -> None:
         """Replay each log from the state's mark. This finishes before the node sends any message."""
         try:
-            self._state.keep_only({row.group for row in self._log.replicas()})
+            groups = {row.group for row in self._log.replicas()}
+            _check_forgotten(self._log, groups, self._state.marks())
+            self._state.keep_only(groups)
             self._machine.amnesia.update(self._log.amnesia)
             marks, clients = self._state.marks(), self._state.clients()
             self._machine.parts.update({n: m for n, m in marks.items() if is_part(n) and m.last})
@@ -293,6 +295,8 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
 
 def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:
     """Return whether the log can bring a state with these marks up to date."""
+    if node_log.amnesia.keys() - {row.group for row in node_log.replicas()}:
+        return False  # only the state's WAL may still have that group
     for row in node_log.replicas():
         mark, end = marks.get(row.group, Mark()), node_log.end(row.group)
         last = mark.last
@@ -335,6 +339,12 @@ def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Mark) -> None:
             f"the log {node_log.path} of group {group} ends at {end}, but the state at "
             f"{mark.last}: the log is an older copy; restore the matching one, or {START_EMPTY}"
         )
+
+
+def _check_forgotten(node_log: NodeLog, groups: set[str], marks: dict[str, Mark]) -> None:
+    """Raise DiskError if the log has forgotten a whole group of the state. It would otherwise pass for deleted."""
+    if lost := [id for id in node_log.amnesia if id not in groups and marks.get(id, Mark()).last]:
+        raise DiskError(f"the log {node_log.path} is damaged (it has lost group {lost[0]}); {START_EMPTY}")
 
 
 def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Mark]) -> None:

@@ -414,6 +414,7 @@ class NodeLog:
             meta = {**stamp(FORMAT_OLDEST), "node": node, "incarnation": incarnation}
             values = ",".join(f"('{name}','{value}')" for name, value in meta.items())
             self._db.executescript(f"BEGIN;{_SCHEMA}INSERT INTO meta VALUES {values};COMMIT;")
+            self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # a damaged WAL must not take the identity with it
             sync_directory(self.path.parent)
             sync_directory(self.path.parent.absolute().parent)
             return incarnation

@@ -92,12 +92,12 @@ def only_one_other_has_the_write(
     check_groups(cluster)
 
 
-@pytest.mark.parametrize("is_evicted", [True, False])
-@pytest.mark.parametrize("is_whole_disk", [False, True])
+@pytest.mark.parametrize(("is_whole_disk", "is_evicted"), [(False, True), slow(True, False)])
 def test_a_group_waits_for_the_member_that_has_the_forgotten_write(is_whole_disk: bool, is_evicted: bool) -> None:
     only_one_other_has_the_write(is_whole_disk, is_evicted)
 
 
+@pytest.mark.slow
 def test_amnesia_outlasts_a_restart() -> None:
     only_one_other_has_the_write(restarts=True)
 
@@ -215,6 +215,7 @@ STORIES: list[tuple[Callable[[], None], Callable[[pytest.MonkeyPatch], None]]] =
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", dict.fromkeys(story for story, _ in STORIES))
 def test_a_story(story: Callable[[], None]) -> None:
     story()

@@ -44,9 +44,6 @@ async def until_doctor_says(cluster: Cluster, *texts: str) -> None:
 @pytest.mark.parametrize("damage", [*[*LOG_DAMAGE][:1], *map(slow, [*[*LOG_DAMAGE][1:], OLDER_COPY, HIDDEN_REPLICA])])
 async def test_quorum_waits_for_the_backup_and_nothing_is_lost(nats_url: str, tmp_path: Path, damage: str) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, flush_interval_ms=NEVER_MS) as cluster:
-        await cluster.stop("n1")  # so that its first commits leave the WAL
-        cluster.restart("n1")
-        await cluster.wait_formed()
         await cluster.admin("transfer", shard="s1", to="n1")
         await cluster.stop("n3")
         await cluster.until_members("n1", "n2")
@@ -96,3 +93,16 @@ async def test_a_single_node_goes_on_when_the_operator_gives_the_writes_up(nats_
         assert (await cluster.command(*command.split()[1:])).code == 0
         assert [(await cluster.until_ok("get", key=key))["found"] for key in (KEYS[0], KEYS[-1])] == [True, False]
         await cluster.until_doctor_passes()
+
+
+@pytest.mark.slow
+async def test_a_state_is_not_deleted_because_the_log_has_forgotten_its_group(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, replication_factor=1) as cluster:
+        await write_keys(cluster)
+        await cluster.until_ok("history", key=KEYS[-1])  # it needs a flush
+        cluster.kill("n1")
+        LOG_DAMAGE["no WAL"](cluster.data("n1"))
+        for _ in range(2):
+            cluster.restart("n1")
+            code, text = await cluster.wait_exit("n1")
+            assert (code, "it has lost group g1" in text) == (1, True)
