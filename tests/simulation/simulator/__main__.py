@@ -35,7 +35,7 @@ def main() -> int:
     parser.add_argument("--locks", action="store_true", help="add clients that use locks and sessions")
     parser.add_argument("--refresh", action="store_true", help="add a client that refreshes TTLs")
     parser.add_argument("--regions", action="store_true", help="spread the cluster over three distant regions")
-    parser.add_argument("--amnesia", action="store_true", help="let members forget their logs' ends in most runs")
+    parser.add_argument("--amnesia", action="store_true", help="stall disks, and let logs forget their ends")
     arguments = parser.parse_args()
     modes = {"has_disaster": arguments.disaster, "has_watchers": arguments.watch, "has_cuts": arguments.cuts}
     modes |= {"has_locks": arguments.locks, "has_refreshes": arguments.refresh, "has_regions": arguments.regions}

@@ -23,9 +23,11 @@ if TYPE_CHECKING:
 
 
 def for_amnesia(shape: Shape, world: World) -> Shape:
-    """Return a shape in which most runs have amnesia: with witnesses, and with enough members to spare one."""
+    """Return the shape with stalled disks and amnesia besides its faults, and with enough members to spare one."""
     factor = max(shape.knobs.replication_factor, 3)
-    knobs = replace(shape.knobs, replication_factor=factor, starts_in_oldest_format=False)
+    knobs = replace(shape.knobs, replication_factor=factor, disk_slow_ms=1000 // shape.haste)
+    knobs = replace(knobs, starts_in_oldest_format=knobs.starts_in_oldest_format and world.seed % 4 == 0)
+    shape = replace(shape, kinds=[*shape.kinds, *["stall"] * (1 + len(shape.kinds) // 5)])
     safety_ns = max(shape.safety_ns, 4 * SECOND_NS // shape.haste)
     shape = replace(shape, nodes=max(shape.nodes, 3), knobs=knobs, safety_ns=safety_ns, has_amnesia=True)
     return with_floor(shape, world.random("amnesia's floor"))

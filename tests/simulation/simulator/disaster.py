@@ -45,7 +45,7 @@ without_waiting = patch.object(recovery, "DOWN_S", 0)
 
 def for_disaster(shape: Shape, world: World) -> Shape:
     """Return the shape with at least three members, and without other faults that lose data."""
-    kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget", "wipe", "amnesia")]
+    kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget", "wipe")]
     knobs = replace(shape.knobs, replication_factor=max(shape.knobs.replication_factor, 3))
     shape = replace(shape, nodes=max(shape.nodes, 3), kinds=kinds or ["crash"], knobs=knobs)
     return with_floor(shape, world.random("disaster's floor"))

@@ -104,7 +104,6 @@ class Faults:
             "store": self._store_down,
             "full": self._disk_full,
             "stall": self._stall,
-            "amnesia": self._forgetting.strike,
             "operate": self._operate,
             "loss": self.lose_disk,
             "forget": self._forget,

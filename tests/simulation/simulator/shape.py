@@ -35,8 +35,6 @@ KINDS = (
     "merge",
     "drain",
 )
-DISK_FAULT_RUNS = {"stall": 0.4, "amnesia": 0.5}
-"""Fraction of runs with each of these further kinds."""
 SAFETY_NS = {1: 6 * SECOND_NS, 3: 3 * SECOND_NS, 10: 3 * SECOND_NS // 2}
 """Duration of the safety phase of a long run, by `haste`."""
 LONG_RUNS = 0.1
@@ -160,9 +158,6 @@ def draw_shape(world: World, haste: int = 0) -> Shape:
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
     shape = replace(shape, has_purges=world.random("purges").random() < PURGING_RUNS)
-    disks = world.random("disk faults")
-    added = [kind for kind, share in DISK_FAULT_RUNS.items() if disks.random() < share]
-    shape = replace(shape, kinds=[*shape.kinds, *added * (1 + len(shape.kinds) // 5)])
     shape = with_floor(shape, world.random("floor"))
     lease = world.random("lease")
     knobs = replace(shape.knobs, read_lease_ms=lease.choice([100, 100, 100 // haste]))
@@ -254,7 +249,7 @@ def _knobs(random: Random, haste: int) -> Knobs:
         client_attempt_ms=random.choice([8, 2000 // haste, 2000 // haste]),
         client_pause_ms_max=500 // haste,
         suspect_after_ms=250 // haste,
-        disk_slow_ms=1000 // haste,
+        disk_slow_ms=3_600_000,  # only runs with bad disks need its probes
         client_fill_operations=random.choice([1, 3]),
         turn_operations_max=random.choice([1, 4, 100]),
         client_batch_operations_max=random.choice([2, 100]),

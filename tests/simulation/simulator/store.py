@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import StoreCas, Stored, StoreGet
+from bus_kv.protocol.amnesia import ENDS_KEY
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardMap, from_document
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, Violation
@@ -23,7 +24,7 @@ class Store:
     def __init__(self, world: World, haste: int) -> None:
         self._timeout_ns = 2 * SECOND_NS // haste
         self._world = world
-        self._random = world.random("store")
+        self._randoms = world.random("store"), world.random("store's ends")
         self._revision = 0
         self._values: dict[str, tuple[int, str]] = {}
         self._history: list[tuple[str, str]] = []
@@ -51,23 +52,24 @@ class Store:
         """Every (group, epoch, nonce) that the map ever held as ACTIVE."""
 
     def submit(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None], distance_ns: int = 0) -> None:
-        arrive_ns = distance_ns + self._random.randint(*DELAY_NS)
+        arrive_ns = distance_ns + self._randoms[effect.key == ENDS_KEY].randint(*DELAY_NS)
         self._world.after(arrive_ns, lambda: self._serve(effect, on_reply, distance_ns))
 
     def _serve(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None], distance_ns: int) -> None:
+        random = self._randoms[effect.key == ENDS_KEY]
         if self._world.now_ns < self.down_until_ns:
-            if self._random.random() < self.lost_replies:
+            if random.random() < self.lost_replies:
                 self.late += 1
                 # The request is executed after its sender has timed out.
-                delay_ns = self._random.randint(1, 6) * self._timeout_ns // 2
+                delay_ns = random.randint(1, 6) * self._timeout_ns // 2
                 self._world.after(delay_ns, lambda: self._apply_late(effect))
             stored = Stored(effect.correlation, failure="no answer")
             return self._world.after(self._timeout_ns, lambda: on_reply(stored))
         stored = self._apply(effect)
-        if self._random.random() < self.lost_replies:
+        if random.random() < self.lost_replies:
             stored = Stored(effect.correlation, failure="no answer")
             return self._world.after(self._timeout_ns, lambda: on_reply(stored))
-        return self._world.after(distance_ns + self._random.randint(*DELAY_NS), lambda: on_reply(stored))
+        return self._world.after(distance_ns + random.randint(*DELAY_NS), lambda: on_reply(stored))
 
     def _apply_late(self, effect: StoreGet | StoreCas) -> None:
         self.late -= 1
