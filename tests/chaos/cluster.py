@@ -141,15 +141,17 @@ class ChaosCluster(LocalCluster):
             address = urlsplit(urls[0])
             self.links[node] = Link(address.hostname or "", address.port or 0)
             await self.links[node].start()
-        if self._shards > 1:
-            await self._lay_out()
+        await self._prepare_store()
 
-    async def _lay_out(self) -> None:
+    async def _prepare_store(self) -> None:
+        """Create the bucket and any first map. On a busy machine, a coordinator would settle for one replica."""
         bus = NatsBus(self.connection)
         await bus.open()
         try:
             store = bus.map_store(Subjects(self.connection.root).bucket, _REQUEST_TIMEOUT_S)
-            await store.prepare()
+            await store.prepare(timeout_s=300)
+            if self._shards == 1:
+                return
             map = _first_map(self._shards, self._groups, self.node_ids[0])
             stored = await store.cas(0, "map", 0, to_document(map))
             if stored.failure is not None:

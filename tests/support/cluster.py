@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from nats.aio.client import Client as NatsClient
 
 KNOBS = {
+    "disk_slow_ms": 60_000,
     "heartbeat_interval_s": 0.5,
     "hello_wait_ms": 50,
     "layout_wait_s": 0.2,
@@ -42,7 +43,7 @@ KNOBS = {
     "step_retry_ms": 200,
     "split_load_s": 3600,
 }
-"""Settings of all test clusters: shorter timeouts than the defaults, and no splits by load."""
+"""Settings of all test clusters: shorter timeouts. A busy machine causes no split and no slow disk."""
 POLL_S, POLL_S_MAX = 0.02, 0.2
 """The pause between two polls grows with the wait, because each poll costs CPU time."""
 

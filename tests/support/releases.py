@@ -95,6 +95,10 @@ def previous(request: pytest.FixtureRequest) -> Release:
     return install(ref)
 
 
+NEW_KNOBS = ("--knob=disk_slow_ms=",)
+"""Settings of test clusters that release 0.3.0 does not have."""
+
+
 class MixedCluster(Cluster):
     """A cluster whose processes run the previous release if their names are in `old`."""
 
@@ -106,7 +110,7 @@ class MixedCluster(Cluster):
             return super()._start(name)
         path = self._log_path(name)
         self._logs_read[name] = path.stat().st_size if path.exists() else 0
-        arguments = self._arguments[name]
+        arguments = [word for word in self._arguments[name] if not word.startswith(NEW_KNOBS)]
         env = isolated_environment() | {"PYTHONPATH": str(self.previous.servers)}
         self._processes[name] = fork_module(
             arguments, env, self.folder, path, path, fresh=True, python=self.previous.python
