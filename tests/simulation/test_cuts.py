@@ -6,12 +6,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.client.session import Session
 from bus_kv.protocol.messages.cut import Drained, Stop
+from bus_kv.protocol.watch import Cursor
 from nodes.groups import cut as pauses
 from nodes.groups.cut import Pauses
 from nodes.kv.store import Store
 from tests.simulation.planted.search import expect_violation
+from tests.simulation.simulator.cuts import STEPS, Cut
 from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import MILLISECOND_NS
+from tests.simulation.stage import KEYS, Stage
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,11 +51,6 @@ def commits_are_not_drained(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Pauses, "_check", check)
 
 
-def commits_go_on(patch: pytest.MonkeyPatch) -> None:
-    """Transactions may commit between `drain` and `stop`."""
-    patch.setattr(pauses, "is_commit", lambda _batch: False)
-
-
 def resumes_before_all_have_stopped(patch: pytest.MonkeyPatch) -> None:
     """A primary lets its writes continue as soon as it has taken its position."""
 
@@ -64,11 +64,46 @@ def resumes_before_all_have_stopped(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "plant", [writes_do_not_stop, commits_are_not_drained, commits_go_on, resumes_before_all_have_stopped]
-)
+@pytest.mark.parametrize("plant", [writes_do_not_stop, commits_are_not_drained, resumes_before_all_have_stopped])
 def test_the_check_catches_a_planted_bug(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
     expect_violation(plant, r"B1|transactions", has_cuts=True)
+
+
+@pytest.mark.parametrize("has_bug", [False, True], ids=["correct", "commits_go_on"])
+def test_a_cut_has_no_part_of_a_transaction_that_begins_after_the_drain(
+    has_bug: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`stop` is late. A decision of the home group would reach the other group even later."""
+    if has_bug:
+        monkeypatch.setattr(pauses, "is_commit", lambda _batch: False)
+    stage = Stage()
+    home = stage.begin("home")
+    cluster, sent = stage.cluster, list[str]()
+    replica = cluster.replica(home.name, "g1")
+    assert replica is not None
+
+    def delay_stop_ns(body: bytes) -> int:
+        if STEPS[1] not in body:
+            return 0
+        if not sent:
+            operations = [{"op": "put", "key": key, "value": "both"} for key in KEYS]
+            sent.append(stage.send("txn", {"ops": operations}, only=stage.executor.name))
+        return 100 * MILLISECOND_NS
+
+    def delay_decision_ns(sender: str, receiver: str) -> int:
+        is_late = sender in (home.name, stage.executor.name) and receiver == stage.participant.name
+        return 200 * MILLISECOND_NS if is_late and replica.store.locks.end.decisions else 0
+
+    cluster.bus.extra_delay_ns, cluster.bus.distance_ns = delay_stop_ns, delay_decision_ns
+    assert isinstance(stage.client.machine, Session)
+    stage.client.machine.administer("cut", {}, "cut", stage.client.now_ns)
+    stage.client.schedule()
+    stage.until(lambda: "cut" in stage.outcomes and sent[0] in stage.outcomes, "the cut and the transaction")
+
+    cut = Cut(0, 0, list(Cursor.decode(stage.outcomes["cut"]["keyspaces"]["default"]["cursor"]).segments))
+    versions = {key: tuple(stage.request("get", key=key)["version"]) for key in KEYS}
+    inside = [cut.has(cluster.token_of(key.encode(), "default"), version) for key, version in versions.items()]
+    assert inside == [has_bug, False]
