@@ -149,11 +149,18 @@ class ChaosCluster(LocalCluster):
         await bus.open()
         try:
             store = bus.map_store(Subjects(self.connection.root).bucket, _REQUEST_TIMEOUT_S)
-            await store.prepare(timeout_s=300)
+            async with in_time("JetStream did not create the map's bucket", 300):
+                while True:
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(store.prepare(timeout_s=300), _LEADER_DEADLINE_S)
+                        break
+                    # Four in a hundred new clusters of nats-server 2.10 find "no suitable peers" until they restart.
+                    await asyncio.gather(*map(self.kill_server, self.server_names))
+                    await asyncio.gather(*map(self.restart_server, self.server_names))
             if self._shards == 1:
                 return
-            map = _first_map(self._shards, self._groups, self.node_ids[0])
-            stored = await store.cas(0, "map", 0, to_document(map))
+            first = _first_map(self._shards, self._groups, self.node_ids[0])
+            stored = await store.cas(0, "map", 0, to_document(first))
             if stored.failure is not None:
                 raise ClusterError(f"the map cannot be written: {stored.failure}")
         finally:
