@@ -307,6 +307,7 @@ class CoordinatorMachine:
             self._reporter.publish(self.operations.on_map(map, view, now_ns))
         if old is None:
             self._monitor.on_first_map(map)
+            view.work.delays.adopt(self.lease.inherited)
         while self._awaiting_read and not context.map_is_stale:
             arrived_ns, message = self._awaiting_read.popleft()
             if now_ns - arrived_ns < WAIT_NS:

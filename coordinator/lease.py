@@ -7,11 +7,15 @@ compare-and-set. A coordinator takes a lease that has not changed for `lease_s` 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from bus_kv.core.machine import Note, StoreCas, Stored, StoreGet
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.codec import shaped
 from coordinator.context import CoordinatorContext
+from coordinator.view import Choice
 
 KEY = "leader"
 
@@ -24,6 +28,8 @@ class Lease:
         self.pending = 0
         """Correlation of the store request in flight, or 0."""
         self.deadline_ns = NEVER_NS
+        self.inherited: list[Choice] = []
+        """What the previous holder has handed over with the lease."""
         self._holder = ""
         self._nonce, self._renewals = nonce, 0
         self._lease_ns = int(context.knobs.lease_s * SECOND_NS)
@@ -59,6 +65,9 @@ class Lease:
         self.active = record.get("nonce") == self._nonce
         is_free = not holder and record.get("successor") in (None, self._context.config.id)
         if not self.active and (is_free or now_ns - self._changed_ns >= self._lease_ns):
+            self.inherited = []
+            with suppress(MalformedRequest):
+                self.inherited = shaped(record.get("choices", []), list[Choice])
             self._send(is_write=True)
         else:
             self._context.note_store(KEY, None)
@@ -84,7 +93,8 @@ class Lease:
         assert self.active
         assert not self.pending, "the revision is known"
         self.active, self.deadline_ns = False, self._context.now_ns + self._lease_ns // 3
-        record = {"holder": "", "successor": successor, "count": self._renewals}
+        choices = self._context.view.work.delays.choices()
+        record = {"holder": "", "successor": successor, "count": self._renewals, "choices": choices}
         self._context.ask_store(StoreCas(0, KEY, self._last.revision, record), lambda _: on_released())
 
     def _store(self, correlation: int, holder: str) -> None:

@@ -69,7 +69,7 @@ class Placement:
             self._is_moving_stream = True
             context.add_effect(Note(f"moving the leader of the map's stream to {server}, away from the primaries"))
             context.ask_store(StoreStepDown(0, server), self._on_stepped_down)
-        elif is_coordinator_due and not _keeps_operators_choice(view):
+        elif is_coordinator_due and view.requests == OperatorRequests():
             self._coordinator.on_tried(now_ns)
             context.add_effect(Note(f"handing the lease to coordinator {standby}, away from the primaries"))
             self._lease.hand_over(standby, lambda: self._coordinators.beat(successor=standby))
@@ -118,13 +118,6 @@ def better_server(view: ClusterView, taken: set[str]) -> str:
     if servers is None or machine_name(servers.leader) not in taken or len(servers.current) + 1 < servers.replicas:
         return ""
     return _first([name for name in servers.current if machine_name(name) not in taken])
-
-
-def _keeps_operators_choice(view: ClusterView) -> bool:
-    """Return whether this coordinator remembers an operator's decision that its successor would not know."""
-    delays = view.work.delays
-    keeps_primary = bool(view.settings.primary_zones) and delays.blocks_any("return")
-    return keeps_primary or delays.blocks_any("move") or view.requests != OperatorRequests()
 
 
 def _first(names: Sequence[str]) -> str:

@@ -12,9 +12,10 @@ from math import exp
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
-from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.amnesia import Amnesia
+from bus_kv.protocol.codec import Count, Text
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
 from bus_kv.protocol.ranges import HandOver, Ranges
 from bus_kv.protocol.settings import Settings
@@ -35,6 +36,10 @@ Condition: TypeAlias = Literal[
     "unstopped nodes",
 ]
 Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again", "return"]
+Choice: TypeAlias = tuple[Literal["move", "return"], Text, Count]
+"""What planners must not undo after an operator's request: (action, shard or group, remaining milliseconds)."""
+CHOICES_MAX = 1000
+"""So many fit the smallest store beside the map."""
 ALL_MEMBERS_NS = SECOND_NS
 """How long a gain waits for all members of the taker before a majority is enough (H4)."""
 OVERDUE_NS = 3 * SECOND_NS
@@ -114,8 +119,18 @@ class Delays:
     def allows(self, action: Action, shard: str) -> bool:
         return (action, shard) not in self._blocked_ns
 
-    def blocks_any(self, action: Action) -> bool:
-        return any(blocked == action for blocked, _ in self._blocked_ns)
+    def choices(self) -> list[Choice]:
+        """Return the latest blocks that operators have caused, for the next holder of the lease."""
+        blocks = sorted(self._blocked_ns.items(), key=lambda block: -block[1])
+        return [
+            (action, id, (ns - self._now_ns) // MILLISECOND_NS)
+            for (action, id), ns in blocks
+            if action in ("move", "return")
+        ][:CHOICES_MAX]
+
+    def adopt(self, choices: Iterable[Choice]) -> None:
+        for action, id, for_ms in choices:
+            self.block(action, [id], for_ms / 1000)
 
 
 @dataclass(slots=True)

@@ -17,11 +17,11 @@ MAP = a_map(a_group(), version=7, nodes=[a_node("n1"), a_node("n2"), a_node("n3"
 
 
 class Coordinator:
-    """An active coordinator that has read this document."""
+    """An active coordinator that has read this document. `lease` is the record that it has found."""
 
-    def __init__(self, document: dict[str, Any] | None) -> None:
+    def __init__(self, document: dict[str, Any] | None, lease: dict[str, Any] | None = None) -> None:
         self.machine = CoordinatorMachine(CoordinatorConfig("c1", Subjects("x"), lambda: "r"), Knobs())
-        self.documents: dict[str, Any] = {"leader": None, "map": document}
+        self.documents: dict[str, Any] = {"leader": lease, "map": document}
         self.now_ns, self.effects = SECOND_NS, list[Any]()
         self.machine.start(self.now_ns)
         self.run()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -10,12 +11,13 @@ from bus_kv.core.machine import Publish, StoreCas, Stored, StoreStepDown, Warn
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, decode_coordinator_beat, machine_name
-from bus_kv.protocol.shard_map import GroupState
+from bus_kv.protocol.shard_map import GroupState, to_document
 from bus_kv.subjects import Subjects
 from coordinator.admin.upgrade import Coordinators
 from coordinator.context import CoordinatorConfig, CoordinatorContext
 from coordinator.lease import Lease
 from coordinator.placement import STREAM_TRIES, Placement
+from tests.support.active_coordinator import MAP, Coordinator
 from tests.support.maps import a_group, a_map
 
 SERVERS = ["M1.example.com", "m2", "m3"]
@@ -123,11 +125,24 @@ def test_a_standby_that_has_fallen_silent_does_not_get_the_lease() -> None:
     assert active.run(60) == [(11, "c3")]
 
 
-def test_the_coordinator_stays_while_only_it_knows_where_an_operator_wants_a_primary() -> None:
+def test_the_successor_keeps_what_an_operator_has_placed_for_the_rest_of_the_wait() -> None:
     active = Active("n1")
-    active.view.settings = replace(active.view.settings, primary_zones=("eu",))
     active.view.work.delays.block("return", ["g0"], 100)
-    assert active.run(200) == [(100, "c2")]
+    active.view.work.delays.block("move", ["s1"], 50)
+    assert active.run(60) == [(11, "c2")]
+    (released,) = [effect.document for effect in active.context.effects if isinstance(effect, StoreCas)]
+    successor = Coordinator(to_document(MAP), lease=json.loads(json.dumps(released | {"successor": "c1"})))
+    allowed = []
+    for seconds in (0, 37, 4, 50):
+        successor.pass_s(seconds)
+        delays = successor.machine._view.work.delays
+        allowed.append((delays.allows("move", "s1"), delays.allows("return", "g0")))
+    assert allowed == [(False, False), (False, False), (True, False), (True, True)]
+
+
+@pytest.mark.parametrize("choices", [None, 7, [["move"]], [["move", "s1", -1]]])
+def test_a_record_with_unreadable_choices_does_not_keep_a_coordinator_from_the_lease(choices: object) -> None:
+    assert Coordinator(to_document(MAP), lease={"holder": "", "choices": choices}).machine.map == MAP
 
 
 def test_a_refused_move_is_reported_once_and_is_then_tried_rarely() -> None:
