@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from nodes.kv.limits import WriteLimits
 from nodes.node import NodeMachine
 from tests.simulation.stage import KEYS, Move, Stage
@@ -22,6 +24,7 @@ def test_a_transaction_is_settled_although_its_keyspace_has_filled_up_since_the_
     assert stage.request("put", key="z2", value="new").code == "QUOTA_EXCEEDED"
 
 
+@pytest.mark.slow
 def test_a_quota_counts_many_overwrites_within_seconds_also_at_a_new_primary() -> None:
     stage = Move()
     stage.cluster.order(stage.client, "config", keyspace="default", quota_bytes=10**9)

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from nodes.replication.local_log import Position
 
 SEEDS = range(1, 1 + int(os.environ.get("BUS_KV_SIM_SEEDS", "200")))
-FAST_SEEDS, SLOW_SEEDS = SEEDS[:5], SEEDS[5:]
+FAST_SEEDS, SLOW_SEEDS = SEEDS[:2], SEEDS[2:]
 
 
 @cache

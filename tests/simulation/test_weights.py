@@ -128,6 +128,7 @@ def test_backups_relay_nothing_between_regions() -> None:
     assert sum([backup.endpoints["put"].requests for backup in backups]) > before
 
 
+@pytest.mark.slow
 def test_backups_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
     plain = Plain()
     primary, backups = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]
@@ -227,6 +228,7 @@ def test_backups_notice_the_loss_of_a_primary_that_all_callers_wait_for(verb: st
     assert plain.cluster.is_serving
 
 
+@pytest.mark.slow
 def test_each_successor_outweighs_the_frozen_primaries_until_they_are_gone() -> None:
     plain = Plain(nodes=5, factor=5)
     plain.send(500)

@@ -198,6 +198,7 @@ def test_a_write_that_was_interrupted_does_not_undo_the_next_one() -> None:
         assert [entry.text for entry in db.get_many(keys)] == ["new"] * len(keys)
 
 
+@pytest.mark.slow
 def test_each_process_can_be_paused_killed_and_restarted_by_name() -> None:
     with LocalCluster(nodes=1) as cluster, DistributedKVDB() as db:
         db.initialize(servers=cluster.url)

@@ -64,6 +64,7 @@ async def test_no_increment_of_a_key_that_was_absent_is_lost(db: Client, key: st
     assert (await db.get(key)).text == "20"
 
 
+@pytest.mark.slow
 async def test_concurrent_touches_are_batched(db: Client, key: str) -> None:
     """Together the values exceed the size of a log entry."""
     keys = [f"{key}/{i}" for i in range(30)]

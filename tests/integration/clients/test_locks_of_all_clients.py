@@ -184,6 +184,7 @@ async def test_a_busy_lock_has_a_status_of_its_own(cluster: Cluster, db: Client,
     assert (await waiter).text == "ran\n"
 
 
+@pytest.mark.slow
 async def test_a_signal_reaches_the_group_and_the_lock_outlasts_it(
     cluster: Cluster, db: Client, key: str, tmp_path: Path
 ) -> None:

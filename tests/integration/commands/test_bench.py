@@ -37,6 +37,7 @@ async def test_bench_of_a_given_cluster_leaves_no_keys_behind(one_node: Cluster,
     assert (await one_node.bus.ok("scan"))["items"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_bench_starts_a_private_cluster(tmp_path: Path):
     document = await measured(tmp_path, "bus_kv", "bench", "--distribution=zipfian", "--nodes=1")
@@ -61,6 +62,7 @@ async def test_ycsb_in_a_given_cluster_deletes_only_its_own_records(one_node: Cl
     assert [item["key"] for item in (await one_node.bus.ok("scan"))["items"]] == ["user1"]
 
 
+@pytest.mark.slow
 @needs_proc
 @pytest.mark.usefixtures("nats_binary")
 async def test_ycsb_in_a_private_cluster_shows_the_cpu_time_of_the_nodes(tmp_path: Path):

@@ -164,6 +164,7 @@ async def test_a_repeated_copy_finds_the_keys_that_have_left_the_bucket(
     assert await contents(db) == {"kept": b"2"}
 
 
+@pytest.mark.slow
 async def test_follow_deletes_what_has_left_without_a_marker_and_no_other_key(
     cluster: Cluster, db: bus_kv.Client
 ) -> None:
@@ -344,6 +345,7 @@ async def test_wrong_options_are_usage_errors(options: str) -> None:
     assert (await run_module("bus_kv", "load", *options.split())).code == 2
 
 
+@pytest.mark.slow
 async def test_the_keyspace_gets_the_limits_of_the_bucket(cluster: Cluster, db: bus_kv.Client) -> None:
     source = await Source(cluster).create(max_age=HOUR_MS * 10**6, max_bytes=10**6)
     await source.put("a", b"1")

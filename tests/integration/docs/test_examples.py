@@ -93,6 +93,7 @@ async def test_the_readme_and_the_guides_for_python(
                 assert capsys.readouterr().out == shown(example)
 
 
+@pytest.mark.slow
 async def test_the_guides_for_sql_and_names(cluster: Cluster, tmp_path: Path) -> None:
     url = f'"{cluster.url}", root="{cluster.root}"'
     body = "".join(blocks("docs/how-to/sql.md", "python") + blocks("docs/how-to/client-names.md", "python"))
@@ -127,6 +128,7 @@ async def test_limits(one_node: Cluster, capsys: pytest.CaptureFixture[str]) -> 
     assert re.search(r"audit .* 31,?536,?000", ran.text)
 
 
+@pytest.mark.slow
 async def test_the_cron_job_of_the_guide_for_locks(one_node: Cluster) -> None:
     env = {"BUS_KV_NATS": one_node.url, "BUS_KV_ROOT": one_node.root}
     (example,) = blocks("docs/how-to/locks.md", "console")
@@ -137,6 +139,7 @@ async def test_the_cron_job_of_the_guide_for_locks(one_node: Cluster) -> None:
         assert ran.text + ran.err == expected
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pkill"), reason="the tutorial needs pkill: apt-get install procps")
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_tutorial(tmp_path: Path) -> None:

@@ -108,6 +108,7 @@ async def test_the_next_coordinator_replaces_a_primary_that_died_with_the_active
     await assert_kept(cluster, recorder, *NODES)
 
 
+@pytest.mark.slow
 async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(cluster: Cluster) -> None:
     ran = await cluster.command("config", "set", "auto_failover", "off")
     assert ran.text == "auto_failover of the cluster is off\n"

@@ -98,6 +98,7 @@ async def test_a_node_with_an_empty_disk_refills_the_group(nats_url: str, tmp_pa
         assert [item["key"] for item in page["items"]] == ["after", "before", "weak"]
 
 
+@pytest.mark.slow
 async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **LONG_OUTAGE) as cluster:
         bus = cluster.bus

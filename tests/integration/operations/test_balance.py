@@ -121,6 +121,7 @@ async def test_rebalance_spreads_the_load_where_it_is_not_automatic(nats_url: st
         assert await rebalance("--dry-run") == {"steps": [], "bytes": 0, "copied": 0}
 
 
+@pytest.mark.slow
 async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, auto_balance=0) as cluster,
@@ -139,6 +140,7 @@ async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Pat
             assert [int(e.key) async for e in db.scan()] == [*range(100)]
 
 
+@pytest.mark.slow
 async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=2, layout_wait_s=10) as cluster:
         cluster.start_node("n1", "--zone=a")

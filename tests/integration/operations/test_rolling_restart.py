@@ -82,6 +82,7 @@ async def test_a_node_is_ready_while_its_group_waits_for_lost_members(cluster: C
     assert (await cluster.command("nodes", "wait", "--timeout", "2")).code == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_without_nats_processes_are_alive_but_not_ready(tmp_path: Path) -> None:
     ports = free_ports(2)

@@ -145,6 +145,7 @@ async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(nats_binary
         await servers.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_a_bucket_with_one_replica_is_reported_and_can_be_replaced(tmp_path: Path) -> None:
     """The remedy is that of docs/how-to/troubleshoot.md."""

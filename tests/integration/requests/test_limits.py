@@ -117,6 +117,7 @@ async def test_writes_without_a_ttl_get_the_default_one_on_every_replica(shared:
     assert (await kv.get("a", keyspace=space)).expires_at is None
 
 
+@pytest.mark.slow
 async def test_full_batches_have_room_for_the_longest_default_ttl(kv: bus_kv.Client) -> None:
     space = unique("large")
     await kv.create_keyspace(space, policy="hash", default_ttl_ms=3_000_000_000_000)
@@ -202,6 +203,7 @@ async def test_above_its_quota_a_keyspace_refuses_only_what_grows_it(shared: Clu
     await until_full(kv, space, is_full=False)
 
 
+@pytest.mark.slow
 async def test_a_quota_does_not_change_the_result_of_a_repeat(shared: Cluster, kv: bus_kv.Client) -> None:
     space, client = await in_two_groups(kv, quota_bytes=1000), unique("client")
 
@@ -228,6 +230,7 @@ async def test_a_quota_does_not_change_the_result_of_a_repeat(shared: Cluster, k
     assert [entry.key async for entry in kv.scan(keyspace=space)] == [b"a"]
 
 
+@pytest.mark.slow
 async def test_a_short_history_is_a_gap_only_in_its_keyspace(
     shared: Cluster, kv: bus_kv.Client, tmp_path: Path
 ) -> None:
@@ -257,6 +260,7 @@ async def test_a_short_history_is_a_gap_only_in_its_keyspace(
     assert [f"keyspace {space} begins again" in ran.err for space in (short, other)] == [True, False], ran.err
 
 
+@pytest.mark.slow
 async def test_restores_and_dumps_carry_the_limits(shared: Cluster, kv: bus_kv.Client, tmp_path: Path) -> None:
     space = unique("saved")
     await kv.create_keyspace(space)

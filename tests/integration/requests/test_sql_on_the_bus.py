@@ -136,6 +136,7 @@ async def test_an_invalid_query_gets_a_one_line_error(cluster: Cluster, query: s
     assert "\n" not in reply.message
 
 
+@pytest.mark.slow
 async def test_an_endless_query_ends_and_writes_continue(hasty: Cluster) -> None:
     query = asyncio.create_task(ask(hasty, ENDLESS))
     count = 0
@@ -197,6 +198,7 @@ async def until_gone(processes: list[int]) -> None:
     await until(are_gone)
 
 
+@pytest.mark.slow
 async def test_queries_continue_when_their_processes_are_killed(cluster: Cluster) -> None:
     await is_served(cluster, "n1")
     processes = descendants(cluster.pid("n1"))

@@ -27,6 +27,7 @@ from tests.support.publisher import publisher
 from tests.support.replicas import FAST_DETECTION
 from tests.support.roles import ROOT
 from tests.support.secure_nats import running
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -127,7 +128,7 @@ def inbox_of(user: str) -> dict[str, Any]:
     return {"inbox_prefix": f"_INBOX_keyspace.orders.{user}"} if TEAMS.get(user) else {}
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[configuration, operator_mode])
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[configuration, slow(operator_mode)])
 async def company(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Company]:
     folder = tmp_path_factory.mktemp("accounts")
     with pytest.MonkeyPatch.context() as patch:

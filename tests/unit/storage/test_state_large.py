@@ -157,6 +157,7 @@ def test_large_values_need_little_memory_and_are_not_written_again(tmp_path: Pat
 # ---- maintenance ----
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hurried")
 def test_history_finds_versions_in_listed_lots_and_in_newer_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -196,6 +196,7 @@ def test_every_owner_has_its_own_rows(node: Node, seed: int, rounds: int, monkey
         node.check()
 
 
+@pytest.mark.slow
 def test_a_copy_has_no_chunks_for_the_history_of_a_neighbour(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 100)
 
