@@ -25,6 +25,8 @@ HOLD = 10
 """A disk counts as slow for this multiple of `disk_slow_ms` after its last slow write."""
 MEMORY = 300
 """For this multiple, a disk is compared by its longest wait. So primaries do not go round disks that stall in turn."""
+LASTING = 20
+"""That memory does not count against a fault that has lasted for this multiple, which is more than one stall."""
 
 
 class DiskWatch(TimedComponent):
@@ -39,6 +41,8 @@ class DiskWatch(TimedComponent):
         self._longest_wait_ms = 0
         self._has_grace = self._is_comparing = False
         self._read_failure = ""
+        self._faulty_since_ns: dict[str, int] = {}
+        """Node -> the first of its latest heartbeats that all reported a fault."""
 
     def start(self) -> None:
         self._check_at(self._node.now_ns + self._limit_ns)
@@ -98,7 +102,11 @@ class DiskWatch(TimedComponent):
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         node = self._node
-        if not beat.disk_fault or node.disk_fault or self._is_comparing:
+        if not beat.disk_fault:
+            self._faulty_since_ns.pop(beat.node, None)
+            return
+        self._faulty_since_ns.setdefault(beat.node, node.now_ns)
+        if node.disk_fault or self._is_comparing:
             return
         if any(g.primary == beat.node and g.id in node.replicas for g in node.map.groups.values()):
             self._is_comparing = True
@@ -106,10 +114,13 @@ class DiskWatch(TimedComponent):
 
     def _compare(self, began_ns: int) -> None:
         node, self._is_comparing = self._node, False
-        needed_ms = FASTER * max((node.now_ns - began_ns) // MILLISECOND_NS, self._longest_wait_ms)
-        faulty = [(id, beat.disk_wait_ms) for id, beat in sorted(node.peers.items()) if beat.disk_fault]
-        # A disk that cannot be read has no waiting time. Any disk that works is better.
-        node.faster_than = [id for id, wait_ms in faulty if wait_ms >= needed_ms or not wait_ms]
+        own_ms, node.faster_than = (node.now_ns - began_ns) // MILLISECOND_NS, []
+        for id, beat in sorted(node.peers.items()):
+            has_lasted = node.now_ns - self._faulty_since_ns.get(id, node.now_ns) >= LASTING * self._limit_ns
+            needed_ms = FASTER * (own_ms if has_lasted else max(own_ms, self._longest_wait_ms))
+            # A disk that cannot be read has no waiting time. Any disk that works is better.
+            if beat.disk_fault and (beat.disk_wait_ms >= needed_ms or not beat.disk_wait_ms):
+                node.faster_than.append(id)
         self.timers.start("compared", node.now_ns + 2 * self._limit_ns)
         if node.faster_than:
             self._send_heartbeat()

@@ -135,6 +135,16 @@ def test_primaries_do_not_go_round_disks_that_stall_in_turn() -> None:
     assert cluster.epochs() != epochs
 
 
+def test_a_primary_leaves_a_disk_that_stays_slow_although_the_others_were_slow_before() -> None:
+    story = Story()
+    for _ in range(3):
+        story.until(lambda: not faults(story))
+        before = story.cluster.map().groups["g1"].primary
+        slow_down(story, story.cluster.peers[before], 2)
+        story.until(lambda: story.cluster.map().groups["g1"].primary != before, seconds=25)  # noqa: B023
+        slow_down(story, story.cluster.peers[before], 0)
+
+
 def test_a_primary_stays_if_the_others_could_not_commit() -> None:
     """The new epoch could not open, and the group would not even serve reads."""
     story = Story()
