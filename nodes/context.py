@@ -28,7 +28,7 @@ from bus_kv.protocol.amnesia import Amnesia, AmnesiaByGroup
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
 from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
-from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
+from bus_kv.protocol.shard_map import Group, Member, ShardMap, are_different_clusters
 from bus_kv.subjects import Subjects
 from nodes.memory import Budget
 from nodes.payload import PayloadLimits
@@ -185,6 +185,14 @@ class Context:
         """Write the changed `amnesia` to the log at the end of the turn."""
         self._is_amnesia_changed = True
         self.when_durable(lambda: None)
+
+    def may_have_forgotten(self, group: Group) -> bool:
+        """Return whether this node may have had a replica of the group that neither its disk nor a witness knows."""
+        if not self.amnesia_epoch:
+            return bool(self.amnesia)
+        last = group.served
+        was_member = last is not None and last.epoch <= self.amnesia_epoch and self.own in last.members
+        return was_member or group.epoch <= self.amnesia_epoch
 
     def amnesia_of(self, group: str) -> Amnesia | None:
         return Amnesia(self.amnesia[group], self.amnesia_epoch) if group in self.amnesia else None

@@ -63,7 +63,8 @@ class AmnesiaGuard(TimedComponent):
             return
         ends = {id: end for id, end in own.ends.items() if not node.map.has_deleted(id, end.promised)}
         if any(self._found.get(id, NO_END) < end for id, end in ends.items()):
-            node.amnesia.update(amnesia_after(self._found, ends, node.amnesia))
+            found = dict.fromkeys(node.replicas, NO_END) | self._found  # the map may have added replicas since
+            node.amnesia.update(amnesia_after(found, ends, node.amnesia))
             node.store_amnesia()
             self._announce("its data directory is an older copy, or its log has lost its end")
 

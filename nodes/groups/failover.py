@@ -112,11 +112,11 @@ class Failover:
 
     def on_open(self, request: Open, reply: Reply[Opened]) -> None:
         """Catch up with the newest sealed log, then open the epoch as its primary."""
-        group, amnesia = request.record, self._node.amnesia_of(request.record.id)
-        if self._node.awaits_witness or (amnesia and not amnesia.epoch):
+        group, amnesia_epoch = request.record, self._node.amnesia_epoch
+        if self._node.awaits_witness or (self._node.amnesia and not amnesia_epoch):
             return  # the coordinator asks again
-        if amnesia and group.epoch <= amnesia.epoch:  # it may have opened this epoch before (R7)
-            reply(Refused(SUPERSEDED, promised=(amnesia.epoch, "")))
+        if group.epoch <= amnesia_epoch:  # it may have opened this epoch before, even without a replica now (R7)
+            reply(Refused(SUPERSEDED, promised=(amnesia_epoch, "")))
             return
         if self._node.own not in group.members:
             reply(Refused(NO_REPLICA))
@@ -210,14 +210,14 @@ class Failover:
             node.fetch_map()  # the stored map triggers the deletion of the old replica
             return
         log.members_for_all = min(group.factor, len(node.map.nodes) or group.factor)
+        if group.served_epoch > log.epoch:  # a primary does not listen to the new one, which may need this replica
+            log.step_down("another configuration of the group is active")
         if group.state is not GroupState.ACTIVE:
             return
         is_primary, attempt = group.primary == log.node, (group.epoch, group.nonce)
         if is_primary and attempt == log.promised and log.status is Status.OPENED and log.opening_has_quorum:
             log.activate(group)
             self._send_heartbeat()
-        elif group.epoch > log.epoch:
-            log.step_down("another configuration of the group is active")
         if not is_primary and log.may_promise(*attempt):
             log.group = group
             log.follower.greet_primary()

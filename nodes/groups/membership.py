@@ -93,6 +93,9 @@ class Membership(TimedComponent):
             trace=trace,
             amnesia=node.amnesia,
         )
+        if recovered is None and node.may_have_forgotten(group):
+            node.amnesia.setdefault(group.id, (0, 0))
+            node.store_amnesia()
         recovered = replace(recovered or Recovered(), parts=node.parts)
         replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)
         replica.log.lease.on_map(node.map, node.knobs)

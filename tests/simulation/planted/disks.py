@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.groups import failover
 from coordinator.groups.roles import Seals
+from nodes.context import Context
 from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.membership import Membership
 from nodes.status import disk_watch, heartbeats
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from bus_kv.protocol.codec import Position
     from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
     from bus_kv.protocol.shard_map import Group, Member
-    from nodes.context import Context
     from nodes.kv.store import Recovered
     from nodes.replica import Replica
     from nodes.replication.log import ReplicatedLog
@@ -45,6 +45,11 @@ def all_seals_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def the_stored_ends_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AmnesiaGuard, "on_stored", lambda self, _: setattr(self._node, "awaits_witness", False))
+
+
+def only_known_groups_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica that is created after the loss has no amnesia."""
+    monkeypatch.setattr(Context, "may_have_forgotten", lambda *_: False)
 
 
 def seals_precede_the_check(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -602,6 +602,24 @@ def test_a_primary_that_was_never_active_hears_of_the_next_attempt() -> None:
     assert "replicate" in subscribed
 
 
+@pytest.mark.parametrize(("served", "is_primary"), [(5, True), (6, False)])
+def test_a_primary_that_has_missed_its_successor_steps_down_at_a_later_attempt(served: int, is_primary: bool) -> None:
+    """That attempt may recall it. Nobody seals it then, and as a primary it would not hear the opening."""
+    node = NodeMachine(NodeConfig("n1", "i1", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
+    own = group_of(1, nonce="t5")
+    log = node.membership.new_replica(own).log
+    log.promise(5, "t5")
+    log.open(replace(own, state=GroupState.RECOVERING), 0)
+    append = node.take_ready(SECOND_NS).append
+    assert append is not None
+    node.step(AppendCompleted(append.ticket), SECOND_NS)
+    node.failover.take_role(own)
+    assert log.is_active
+    last = replace(group_of(), epoch=served).served
+    node.failover.take_role(replace(group_of(), epoch=8, primary="n2", state=GroupState.RECOVERING, last_active=last))
+    assert log.is_active == is_primary
+
+
 # ---- R1: the report of a seal ----
 
 
