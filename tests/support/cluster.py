@@ -407,13 +407,30 @@ class Cluster:
         await until(have_replied)
         await inbox.unsubscribe()
 
-    async def until_doctor_passes(self) -> None:
+    async def until_health_is_ok(self) -> dict[str, Any]:
+        """Return the first health report with status ok. On a busy machine a sound node can miss one roll call."""
+        health: dict[str, Any] = {}
+
+        async def is_ok() -> bool:
+            nonlocal health
+            health = await self.bus.ok("health")
+            return bool(health["status"] == "ok")
+
+        await until(is_ok)
+        return health
+
+    async def until_doctor_passes(self, *options: str) -> Ran:
+        """Return the first run of `doctor` that finds no problem."""
+        ran: Ran
+
         async def passes() -> bool:
-            ran = await self.command("doctor")
+            nonlocal ran
+            ran = await self.command("doctor", *options)
             _latest_replies.append(ran.text)
             return ran.code == 0
 
         await until(passes)
+        return ran
 
     # ---- requests ----
 

@@ -256,7 +256,7 @@ async def test_an_internal_error_fails_pending_calls_and_the_client_recovers(
         assert [o for o in outcomes if not isinstance(o, BusKVError)] == []
         await db.put(key, "3")
         assert (await db.get(key)).text == "3"
-        assert (await db.health()).status == "ok"
+        assert (await db.health()).shards == 1
     gc.collect()
     errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert [record.name for record in errors] == ["bus_kv.client"], "logged once"

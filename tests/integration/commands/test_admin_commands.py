@@ -219,10 +219,15 @@ async def test_a_group_with_too_few_members_is_shown(detecting: Cluster) -> None
         "missing": "1",
         "lag": "-",
     }
-    ran = await cluster.command("doctor", "--json")
-    checks = {check["check"]: check for check in ran.document()["checks"]}
-    assert ran.code == 1
-    assert {name for name, check in checks.items() if not check["ok"]} == {"nodes", "members"}
+    checks: dict[str, Any] = {}
+
+    async def has_two_problems() -> bool:
+        ran = await cluster.command("doctor", "--json")
+        assert ran.code == 1
+        checks.update({check["check"]: check for check in ran.document()["checks"]})
+        return {name for name, check in checks.items() if not check["ok"]} == {"nodes", "members"}
+
+    await until(has_two_problems)
     assert "n3 is down" in checks["nodes"]["found"]
     assert "g1" in checks["members"]["found"]
     cluster.restart("n3")

@@ -90,7 +90,7 @@ async def test_down_to_the_last_of_three_and_back(cluster: Cluster, how: str) ->
         left.remove(primary)
         await cluster.until_members(*left)
         await recorder.until_more(50)
-    assert (await cluster.bus.ok("health"))["serving"]
+    await cluster.wait_healthy()
     for node in NODES:
         if not cluster.is_running(node):
             cluster.restart(node)

@@ -71,4 +71,4 @@ async def test_values_of_a_megabyte_survive_checkpoints_and_a_crash(nats_url: st
         assert {entry.key: sha256(entry.value or b"").hexdigest() async for entry in db.scan()} == digests
         await db.put("000", "x")
         assert [len(past.value or b"") async for past in db.history("000")] == [1, 1_000_000]
-        assert (await db.health()).reasons == []
+        await cluster.until_health_is_ok()

@@ -51,7 +51,7 @@ async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(cluster: Clus
     assert await keys(db, reverse=True) == everything[::-1]
     assert await keys(db, start="b", end="q") == ["egg", "pea"]
     assert await keys(db, start="g", end="h") == []
-    assert (await cluster.bus.ok("health"))["status"] == "ok"
+    await cluster.until_health_is_ok()
 
 
 @pytest.mark.slow

@@ -57,11 +57,7 @@ async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp
 
         await until(is_unused)
         assert await states(cluster) == {"n3": "up", "n4": "up"}
-
-        async def is_well() -> bool:
-            return (await cluster.bus.ok("health"))["status"] == "ok"
-
-        await until(is_well)
+        await cluster.until_health_is_ok()
         cluster.kill("c1")  # the next coordinator has not seen them leave
         cluster.start_coordinator("c2")
         cluster.restart("n1")

@@ -549,9 +549,7 @@ def forms_of_a_request(key: str) -> list[dict[str, Any]]:
 
 
 async def test_health_and_stats_count_the_cluster(bus: Bus, cluster: Cluster) -> None:
-    await cluster.wait_healthy()
-    health, stats = await bus.ok("health"), await bus.ok("stats", codec="cbor")
-    assert health["status"] == "ok"
+    health, stats = await cluster.until_health_is_ok(), await bus.ok("stats", codec="cbor")
     assert (health["nodes"], health["shards"]) == (3, 1)
     assert (stats["total_nodes"], stats["healthy_nodes"], stats["total_shards"]) == (3, 3, 1)
 

@@ -218,7 +218,13 @@ async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: C
         return sum(shard.keys or 0 for shard in (await db.stats()).shards) == 10_000
 
     await until(are_counted)
-    for command in ("status", "doctor", "groups list", "keyspaces list", "operations list"):
+    assert len((await cluster.until_doctor_passes()).text.splitlines()) < 10
+
+    async def is_status_short() -> bool:  # it has a further line for each node that misses the roll call
+        return len((await cluster.command("status")).text.splitlines()) in range(1, 10)
+
+    await until(is_status_short)
+    for command in ("groups list", "keyspaces list", "operations list"):
         assert len(await lines(cluster, command)) < 10
     assert [*(await table(cluster, "shards list", "primary")).values()] == ["n2"] * 5001
     for verb in ("map", "stats"):

@@ -98,11 +98,7 @@ async def test_a_full_account_is_reported(tmp_path: Path) -> None:
         ran = await cluster.command("doctor")
         assert (ran.code, "resource limits exceeded" in ran.text) == (1, True), ran
         await jetstream.delete_stream("other")
-
-        async def is_well() -> bool:
-            return (await cluster.command("doctor")).code == 0
-
-        await until(is_well)
+        await cluster.until_doctor_passes()
 
 
 @pytest.mark.parametrize("where", ["leaf", pytest.param("hub", marks=pytest.mark.slow)])
@@ -133,7 +129,7 @@ async def test_a_domain_works_with_the_printed_rights(
             cluster.start_coordinator("c1", "--js-domain=hub", *flags("coordinator"))
             await cluster.until_ok("put", key="k", value="v")
             await cluster.bus.ok("sql", query="FROM failovers")
-            assert (await cluster.bus.ok("health"))["reasons"] == []
+            await cluster.until_health_is_ok()
             assert "WARN" not in cluster.log("c1")
             cluster.start_coordinator("c2", "--js-domain=nowhere", *flags("coordinator"))
             code, output = await cluster.wait_exit("c2")
