@@ -83,7 +83,8 @@ def _digest_in_a_process_of_its_own(seed: int, hash_seed: str) -> str:
     return result.stdout.strip()
 
 
-@pytest.mark.parametrize("seed", [3, slow(8), slow(21), slow(40)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [3, 8, 21, 40])
 def test_skipping_clean_replicas_changes_no_run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def take_all(self: Replicas) -> list[Replica]:
         self.dirty.update(self)

@@ -189,7 +189,8 @@ class Restore:
             assert max(version for _, version in old) < min(version for _, version in new), "S5"
 
 
-@pytest.mark.parametrize("seed", [seed if seed == 1 else slow(seed) for seed in range(1, SEEDS + 1)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_clients_see_the_old_keyspace_and_then_the_new_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def drop(node: NodeMachine, kind: str, error: BusKVError) -> None:
         # A node that has missed the skipped epochs refuses messages until it has read the map.

@@ -13,7 +13,6 @@ import pytest
 
 import bus_kv
 from tests.support.cluster import assert_failure
-from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -54,7 +53,8 @@ WRITES: dict[str, Callable[[Client, str], Awaitable[Any]]] = {
 }
 
 
-@pytest.mark.parametrize("times", [1, slow(5)])
+@pytest.mark.slow
+@pytest.mark.parametrize("times", [1, 5])
 async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster, times: int) -> None:
     calls = [(name, f"{name} {i}") for name in WRITES for i in range(times)]
     keys = [key for _, key in calls]

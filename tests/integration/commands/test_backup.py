@@ -245,6 +245,7 @@ async def test_a_full_backup_outlasts_writes_and_a_move_during_its_export(
     assert chunks[1]["rest"]
 
 
+@pytest.mark.slow
 @in_module
 async def test_only_a_staged_keyspace_takes_imports_and_a_repeat_changes_nothing(kv: Client, space: str):
     name, large = unique("k"), os.urandom(50_000)

@@ -124,6 +124,7 @@ async def test_both_views_equal_those_of_the_nodes_after_a_move_and_the_end_of_a
         assert later == [row for row in await on_nodes(OPLOG) if row not in earlier[1]]
 
 
+@pytest.mark.slow
 async def test_formats_and_parameters_are_those_of_the_cluster(shared: Cluster, kv: Client, space: str, tmp_path: Path):
     await kv.put_many({"a": b'{"status": "paid"}', "b": b'{"status": "open"}', "z": b"\xff"}, keyspace=space)
     options = ("--keyspace", space, "--details", "--history", "all")

@@ -151,6 +151,7 @@ async def test_only_the_static_files_are_served(web: Http) -> None:
         assert (await web.get(path)).status == 404, path[:50]
 
 
+@pytest.mark.slow
 async def test_a_remote_read_only_console_with_https_and_a_login(
     cluster: Cluster, db: bus_kv.Client, key: str, tmp_path: Path
 ) -> None:

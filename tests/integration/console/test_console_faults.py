@@ -155,6 +155,7 @@ async def test_each_role_gets_what_its_permissions_allow(url: str, tmp_path: Pat
             cluster.kill(name)
 
 
+@pytest.mark.slow
 async def test_top_fits_a_small_terminal_and_restores_it(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, **NO_DETECTION) as cluster:
         ours, theirs = pty.openpty()

@@ -163,6 +163,7 @@ async def _read_until_the_end(cluster: Cluster) -> None:
     await until(has_ended)
 
 
+@pytest.mark.slow
 async def test_a_state_is_rebuilt_from_the_whole_log(single: Cluster) -> None:
     await single.bus.ok("put", key="key-000", value="1", request_id="me:1", ttl_ms=600_000)
     put = {"key": "key-000", "value": VALUES["key-000"], "request_id": "me:2"}

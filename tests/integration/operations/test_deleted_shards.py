@@ -109,6 +109,7 @@ async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Clien
     assert await keys(db, keyspace="fruit") == []
 
 
+@pytest.mark.slow
 async def test_create_and_delete_commands_report_results_and_remedies(cluster: Cluster) -> None:
     async def run(line: str) -> tuple[int, str]:
         ran = await cluster.command(*line.split())

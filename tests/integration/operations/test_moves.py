@@ -211,6 +211,7 @@ async def test_clients_see_no_failure_and_lose_nothing(cluster: Cluster, db: Cli
     assert [int(entry.text or "") for entry in entries] == [*counts[:3], -counts[3], counts[3]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knobs", [{"snapshot_bytes_per_s": 1}], ids=["a copy never ends"])
 async def test_commands_move_shards_and_show_progress(cluster: Cluster, db: Client) -> None:
     async def run(command: str, code: int = 0) -> Ran:

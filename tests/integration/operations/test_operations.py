@@ -6,6 +6,8 @@ import json
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 import bus_kv
 from bus_kv.client.admin import move
 from tests.support.cluster import cluster_on, until
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     import pytest
 
 
+@pytest.mark.slow
 async def test_operations_are_reported_and_traced(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

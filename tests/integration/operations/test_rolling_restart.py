@@ -10,10 +10,10 @@ from tests.support.cluster import Cluster, cluster_on
 from tests.support.probes import probe, until_probe
 from tests.support.recorded import Recorder
 from tests.support.replicas import NODES
-from tests.support.slow import slow
 
 
-@pytest.mark.parametrize("nodes", [pytest.param(["n1"], id="the primary"), slow(NODES, id="all")])
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [["n1"], NODES], ids=["the primary", "all"])
 async def test_a_spare_node_replaces_a_dead_member_but_none_that_restarts(
     nats_url: str, tmp_path: Path, nodes: Sequence[str]
 ) -> None:

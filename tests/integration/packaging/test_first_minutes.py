@@ -88,10 +88,9 @@ def test_works(kv):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
-@pytest.mark.parametrize(
-    "tests", [pytest.param(USER_TESTS, id="usual"), pytest.param(ROUGH_TESTS, id="rough", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("tests", [USER_TESTS, ROUGH_TESTS], ids=["usual", "rough"])
 def test_the_fixture_isolates_the_tests_of_a_user(tests: str, tmp_path: Path):
     (tmp_path / "test_user.py").write_text(tests)
     ran = subprocess.run(

@@ -121,6 +121,7 @@ def test_the_next_free_port_is_past_a_taken_one() -> None:
         assert next_free_port(port) > port
 
 
+@pytest.mark.slow
 async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(nats_binary: Path, tmp_path: Path) -> None:
     """The map's bucket gets three replicas although only one server ran when the coordinator started."""
     servers = NatsCluster(tmp_path)

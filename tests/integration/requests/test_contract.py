@@ -315,7 +315,8 @@ async def without_n3(nats_url: str, folder: Path, *, is_member: bool) -> AsyncIt
         yield cluster
 
 
-@pytest.mark.parametrize("is_member", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("is_member", [True, False])
 async def test_all_without_enough_members_is_written_at_quorum(nats_url: str, tmp_path: Path, is_member: bool) -> None:
     put: dict[str, Any] = {"key": "a", "value": "1", "consistency": "all", "request_id": "me:1"}
     async with without_n3(nats_url, tmp_path, is_member=is_member) as cluster:

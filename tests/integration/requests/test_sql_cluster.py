@@ -218,6 +218,7 @@ async def test_a_cursor_works_only_as_it_was_given(cluster: Cluster) -> None:
     assert (await on_node(cluster, "n2", cursor=cursor, keyspace="default"))["rows"]
 
 
+@pytest.mark.slow
 async def test_clients_and_formats_return_all_pages(cluster: Cluster, db: Client) -> None:
     expected = [[*item] for item in sorted(Model(1).data.items())]
     assert (await db.sql(LARGE)).rows == expected

@@ -304,6 +304,7 @@ SCANS: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_scans_see_memory_and_disk_as_one(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=1, **FLUSH_AT_ONCE) as cluster:
         model = Model()

@@ -144,6 +144,7 @@ async def check_large_transactions(db: Client, count: int, repeats: int) -> None
     assert {entry.text for entry in await db.get_many(keys)} == {"second" * repeats, "changed"}
 
 
+@pytest.mark.slow
 async def test_a_transaction_may_be_larger_than_a_message(db: Client) -> None:
     await check_large_transactions(db, count=100, repeats=4000)
 

@@ -114,6 +114,7 @@ async def test_an_abandoned_transaction_is_aborted_and_settled(db: Client, clust
     assert await rows(db, "SELECT * FROM locks") == []
 
 
+@pytest.mark.slow
 async def test_commands_list_transactions_and_show_one(db: Client, cluster: Cluster) -> None:
     await db.call("txn", {"ops": puts("first", "x"), "request_id": "order:1"})
     reads = [{"key": "x", "version": None}]

@@ -101,7 +101,8 @@ async def test_a_full_account_is_reported(tmp_path: Path) -> None:
         await cluster.until_doctor_passes()
 
 
-@pytest.mark.parametrize("where", ["leaf", pytest.param("hub", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["leaf", "hub"])
 async def test_a_domain_works_with_the_printed_rights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:

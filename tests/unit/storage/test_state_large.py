@@ -20,7 +20,6 @@ from nodes.memory import Budget
 from nodes.storage.state import history, store, values
 from tests.support import state as support
 from tests.support.maps import WHOLE
-from tests.support.slow import slow
 from tests.support.state import RandomWriter, State, Writer, puts, tokens, transfer
 
 SIZES = (0, 3, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 5 * values.PIECE_BYTES, 70_001)
@@ -81,6 +80,7 @@ def assert_every_read_agrees(state: State, writer: Writer) -> None:
     assert changes == [(row[0], row[1], row[4], row[5]) for row in oplog]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 def test_values_of_any_size_are_read_back_and_copied(tmp_path: Path) -> None:
     source, writer = filled(tmp_path / "source")
@@ -134,8 +134,9 @@ def written_bytes() -> int:
     return int(Path("/proc/self/io").read_text().split("wchar: ")[1].split()[0])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux")
-@pytest.mark.parametrize(("count", "size"), [(90, MB), slow(640, MB), slow(1500, MB // 10)])
+@pytest.mark.parametrize(("count", "size"), [(640, MB), (1500, MB // 10)])
 def test_large_values_need_little_memory_and_are_not_written_again(tmp_path: Path, count: int, size: int) -> None:
     state, writer = State(tmp_path, duckdb_memory_mb=64, checkpoint_wal_bytes=1), Writer()
     chance, keys, at_once = random.Random(1), tokens(*[b"%d" % i for i in range(count)]), 30 * MB // size

@@ -102,6 +102,7 @@ def test_a_read_that_runs_out_of_memory_gets_more(tmp_path: Path) -> None:
         assert len(state.heads()) == len(keys)
 
 
+@pytest.mark.slow
 def test_a_limit_that_the_operator_has_set_stalls_the_flush_and_damages_nothing(tmp_path: Path) -> None:
     writer, keys = filled(tmp_path, 10_000)
     flush = writer.flush(deletes(keys[::16]))

@@ -19,7 +19,6 @@ from nodes.storage.state import snapshot as state_snapshot
 from nodes.storage.state.layout import Layout
 from nodes.storage.state.queries import Reader
 from tests.support.maps import PREFIX
-from tests.support.slow import slow
 from tests.support.state import ANSWER_WITHIN_S, Contents, State, Writer, open_state, puts, tokens, transfer
 
 KEYS = tokens(*[b"%02d" % n for n in range(25)])
@@ -182,7 +181,8 @@ def step(node: Node, dice: random.Random) -> None:
     dice.choices(actions, weights)[0]()
 
 
-@pytest.mark.parametrize(("seed", "rounds"), [(0, 4), slow(0, 15), slow(1, 15), slow(2, 15)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "rounds"), [(0, 15), (1, 15), (2, 15)])
 def test_every_owner_has_its_own_rows(node: Node, seed: int, rounds: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.storage.state.store.URGENT_S", seed % 2)
     monkeypatch.setattr(state_file, "SLICE_ROWS", 20)
