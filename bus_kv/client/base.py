@@ -170,7 +170,7 @@ class ClientBase(Administration):
         check_scope(keyspace, None)
         map = await self._known_map()
         nodes = map.nodes_of(map.groups[shard_of(encoded, keyspace, map).group])
-        chosen = self._session.peers.select(nodes, encoded, 1, self._clock.now_ns())
+        chosen = self._session.peers.rank(nodes, encoded, 1, self._clock.now_ns())
         if not chosen:
             raise ShardUnavailable("no replica of this key is up; see `bus-kv status`")
         return chosen[0]
@@ -179,7 +179,7 @@ class ClientBase(Administration):
         """Return `count` distinct nodes chosen by the strategy, or fewer if fewer are up."""
         check_whole("count", count, 1, 2**31)
         nodes = (await self._known_map()).nodes.values()
-        return self._session.peers.select(nodes, b"", count, self._clock.now_ns())
+        return self._session.peers.rank(nodes, b"", count, self._clock.now_ns())
 
     async def _known_map(self) -> ShardMap:
         if self._session.map is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from bus_kv.knobs import SECOND_NS
@@ -13,6 +13,7 @@ from bus_kv.routing.strategies import STRATEGIES, Candidate
 AVOID_NS = SECOND_NS
 ANY = ""
 """Placeholder for a node id that lets NATS choose the receiver."""
+_SERVING = (NodeState.UP, NodeState.DRAINING)
 
 
 @dataclass(slots=True)
@@ -77,9 +78,15 @@ class Peers(defaultdict[str, PeerState]):
             candidates = [candidate for candidate in candidates if candidate.id != chosen[-1]]
         return chosen
 
+    def rank(self, nodes: Collection[Node], key: bytes, count: int, now_ns: int) -> list[str]:
+        """Like `select`, for a caller that must name a node. Silent nodes come last, because they may only be busy."""
+        chosen = self.select(nodes, key, count, now_ns)
+        silent = [node.id for node in nodes if node.state in _SERVING and node.id not in chosen]
+        return [*chosen, *silent][:count]
+
     def _candidates(self, nodes: Iterable[Node], now_ns: int) -> list[Candidate]:
         return [
             Candidate(node.id, node.weight, self[node.id].chosen)
             for node in nodes
-            if node.state in (NodeState.UP, NodeState.DRAINING) and self[node.id].avoid_until_ns <= now_ns
+            if node.state in _SERVING and self[node.id].avoid_until_ns <= now_ns
         ]

@@ -178,6 +178,19 @@ async def test_a_transaction_that_is_too_large_holds_nothing(db: Client, count: 
     assert not (await db.put(keys[-1], "1")).found
 
 
+async def test_a_large_transaction_goes_to_a_node_that_was_silent_if_there_is_no_other(db: Client) -> None:
+    nodes = (await db.map()).nodes
+    for node in nodes:
+        db._session.peers[node.id].avoid_until_ns = 2**63  # as after a late reply
+    assert await db.select_node_for_key("late/0") in {node.id for node in nodes}
+    async with db.transaction() as tx:
+        for number in range(2):
+            tx.put(f"late/{number}", "v" * 600_000)
+    assert await db.count(prefix="late/") == 2
+    for node in nodes:
+        db._session.peers[node.id].avoid_until_ns = 0
+
+
 async def test_pieces_of_a_transaction_can_be_resent(db: Client) -> None:
     """A client that gets no reply restarts the upload, and its earlier pieces are discarded."""
     id, node = db.new_request_id(), (await db.select_replica_nodes(1))[0]
