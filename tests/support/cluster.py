@@ -11,6 +11,7 @@ import signal
 import time
 from collections import deque
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -86,11 +87,13 @@ def unique(prefix: str) -> str:
 
 _latest_replies: deque[str] = deque(maxlen=5)
 """The latest replies, shown when `until` times out."""
+_timeout_s = ContextVar("timeout_s", default=DEADLINE_S)
+"""Default timeout of a request. A timeout fails the test, so it is long, except where `until` asks again."""
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
     """Poll until the condition holds. A request timeout or a retriable error counts as false."""
-    began_s = time.monotonic()
+    began_s, token = time.monotonic(), _timeout_s.set(5.0)
     try:
         async with asyncio.timeout(DEADLINE_S):
             while True:
@@ -106,6 +109,8 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
     except TimeoutError:
         replies = "\n".join(_latest_replies)
         raise AssertionError(f"not true within {DEADLINE_S} s; latest replies:\n{replies}") from None
+    finally:
+        _timeout_s.reset(token)
 
 
 def encode(fields: Mapping[str, Any], codec: str) -> bytes:
@@ -153,14 +158,14 @@ class Bus:
         client = await nats.connect(url, error_cb=ignore, max_reconnect_attempts=-1, reconnect_time_wait=0.1)
         return cls(client, root)
 
-    async def ask_raw(self, subject: str, body: bytes, timeout_s: float = 5.0) -> Reply:
+    async def ask_raw(self, subject: str, body: bytes, timeout_s: float | None = None) -> Reply:
         """Send bytes to a subject below the root. Raises nats' TimeoutError and NoRespondersError."""
-        message = await self.client.request(f"{self.root}.{subject}", body, timeout_s)
+        message = await self.client.request(f"{self.root}.{subject}", body, timeout_s or _timeout_s.get())
         reply = Reply(message.data, message.headers or {}, decode(message.data))
         _latest_replies.append(f"{subject} {body[:200]!r}: {str(reply.fields)[:2000]}")
         return reply
 
-    async def ask(self, subject: str, *, codec: str = "json", timeout_s: float = 5.0, **fields: Any) -> Reply:
+    async def ask(self, subject: str, *, codec: str = "json", timeout_s: float | None = None, **fields: Any) -> Reply:
         """Encode the fields, send them to a subject below the root, and return the reply."""
         return await self.ask_raw(subject, encode(fields, codec), timeout_s)
 
@@ -441,7 +446,7 @@ class Cluster:
 
     async def admin(self, verb: str, **fields: Any) -> dict[str, Any]:
         """Send an admin request that must succeed, and return the fields of the reply."""
-        reply = await self.bus.ask(f"admin.{verb}", timeout_s=12, **fields)
+        reply = await self.bus.ask(f"admin.{verb}", timeout_s=max(_timeout_s.get(), 12), **fields)
         assert reply.code is None, reply.fields
         return reply.fields
 

@@ -23,7 +23,7 @@ from bus_kv.local.cluster import LocalCluster
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import cluster_on, until
 from tests.support.collector import running_collector
-from tests.support.command import run_module
+from tests.support.command import DEADLINE_S, run_module
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -95,7 +95,7 @@ async def ask_plainly(cluster: Cluster, subject: str, trace_id: str, **fields: A
     message = await cluster.bus.client.request(
         f"{cluster.root}.{subject}",
         json.dumps(fields).encode(),
-        5.0,
+        DEADLINE_S,
         headers={"traceparent": f"00-{trace_id}-{CALLER}-01"},
     )
     return json.loads(message.data)
@@ -241,7 +241,7 @@ async def test_an_unsampled_request_leaves_no_span(cluster: Cluster, collector: 
     message = await cluster.bus.client.request(
         f"{cluster.root}.put",
         b'{"key":"quiet","value":"1"}',
-        5.0,
+        DEADLINE_S,
         headers={"traceparent": f"00-{unsampled}-{CALLER}-00"},
     )
     assert b"version" in message.data

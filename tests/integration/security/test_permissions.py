@@ -76,7 +76,7 @@ async def test_every_role_can_do_its_work(cluster: Cluster) -> None:
         return len((await cluster.admin("failovers"))["failovers"]) > 0
 
     await until(is_reported)
-    ping = await cluster.bus.client.request("$SRV.PING", b"", 5)
+    ping = await cluster.bus.client.request("$SRV.PING", b"", DEADLINE_S)
     assert json.loads(ping.data)["name"].startswith("bus_kv-")
     refused = [name for name in ("n1", "n2", "n3", "c1") if "violation" in cluster.log(name).lower()]
     assert not refused, "a process lacks a permission"
