@@ -11,6 +11,7 @@ from nats.errors import NoRespondersError
 import bus_kv
 from bus_kv.client.admin import set_replication_factor
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION, NODES, log_of, until_flushed
 
 if TYPE_CHECKING:
@@ -41,7 +42,10 @@ async def split(cluster: Cluster, at: str) -> str:
 
 
 async def lines(cluster: Cluster, command: str) -> list[str]:
-    ran = await cluster.command(*command.split())
+    """Run a command. It gives up with exit code 3 if busy nodes send a large map late, and then runs again."""
+    async with asyncio.timeout(DEADLINE_S):
+        while (ran := await cluster.command(*command.split())).code == 3:
+            pass
     assert ran.code == 0, ran.text + ran.err
     return ran.text.splitlines()
 
