@@ -15,7 +15,7 @@ import bus_kv
 from bus_kv.errors import BusKVError, MalformedRequest, PreconditionFailed
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.runtime.connection import ConnectOptions
-from tests.support.cluster import cluster_on
+from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S
 
 if TYPE_CHECKING:
@@ -256,7 +256,11 @@ async def test_an_internal_error_fails_pending_calls_and_the_client_recovers(
         assert [o for o in outcomes if not isinstance(o, BusKVError)] == []
         await db.put(key, "3")
         assert (await db.get(key)).text == "3"
-        assert (await db.health()).shards == 1
+
+        async def is_healthy() -> bool:
+            return (await db.health()).status == "ok"
+
+        await until(is_healthy)
     gc.collect()
     errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert [record.name for record in errors] == ["bus_kv.client"], "logged once"

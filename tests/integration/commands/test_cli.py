@@ -180,7 +180,11 @@ async def test_status_shards_and_nodes(bus_kv: Command):
     commands = ("status",), ("shards", "list"), ("nodes", "list")
     documents = await asyncio.gather(*(bus_kv(*words, "--json") for words in commands))
     status, shards, nodes = (ran.document() for ran in documents)
-    assert status["health"]["nodes"] == 3
+
+    async def is_healthy() -> bool:
+        return bool((await bus_kv("status", "--json")).document()["health"]["status"] == "ok")
+
+    await until(is_healthy)
     assert status["stats"]["total_nodes"] == 3
     (shard,) = shards["shards"]
     assert shard.items() >= {"id": "s1", "start": "", "end": None, "state": "active"}.items()

@@ -225,7 +225,8 @@ async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: C
     assert len((await cluster.until_doctor_passes()).text.splitlines()) < 10
 
     async def is_status_short() -> bool:  # it has a further line for each node that misses the roll call
-        return len((await cluster.command("status")).text.splitlines()) in range(1, 10)
+        ran = await cluster.command("status")
+        return ran.code == 0 and len(ran.text.splitlines()) < 10
 
     await until(is_status_short)
     for command in ("groups list", "keyspaces list", "operations list"):
