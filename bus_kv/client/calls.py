@@ -136,7 +136,7 @@ def _timeouts_ns(verb: Verb, knobs: Knobs) -> tuple[int, int]:
     timeout_ns = int(knobs.client_timeout_s * SECOND_NS)
     if verb.timeout == "sql":
         query_ns = (knobs.sql_timeout_ms + 3000) * MILLISECOND_NS
-        return query_ns, query_ns + SECOND_NS  # so a silent node is followed by another one
+        return query_ns, max(timeout_ns, query_ns + SECOND_NS)  # so a silent node is followed by another one
     if verb.timeout == "page":
         page_ns = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
         return page_ns, max(timeout_ns, 2 * page_ns)

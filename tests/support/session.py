@@ -50,13 +50,14 @@ def requests_in(effects: list[Any]) -> list[Sent]:
 class Client:
     """A session that has read a map (version 7 by default). Records its outcomes and events."""
 
-    def __init__(self, map: ShardMap | None = None, keyspace: str = "") -> None:
+    def __init__(self, map: ShardMap | None = None, keyspace: str = "", knobs: Knobs | None = None) -> None:
         """With `keyspace`, the client has the rights to only that one."""
         self.now_ns = 0
         self.outcomes: list[Any] = []
         self.published: list[Publish] = []
         kind = KeyspaceSession if keyspace else Session
-        self.session = kind("c", Subjects(), Knobs(), 1 << 20, lambda _, done: self.outcomes.extend(done), keyspace)
+        knobs = knobs or Knobs()
+        self.session = kind("c", Subjects(), knobs, 1 << 20, lambda _, done: self.outcomes.extend(done), keyspace)
         self.session.fetch_map(0)
         (asked,) = self.sent()
         self.reply(asked, unshaped((map or shard_map(7)).public()))

@@ -483,6 +483,15 @@ def test_each_verb_has_its_own_timeout() -> None:
     assert not any(isinstance(outcome, BusKVError) for outcome in client.outcomes)
 
 
+def test_a_refused_query_is_repeated_until_the_timeout_of_the_client() -> None:
+    client = Client(knobs=Knobs(client_timeout_s=60))
+    client.session.call("sql", {"query": "SELECT 1"}, "sql", 0)
+    while not client.outcomes:
+        for request in client.later(1000):
+            client.reply(request, ShardUnavailable("its flush is slow").to_body())
+    assert client.now_ns > 50 * SECOND_NS
+
+
 # ---- a primary that does not answer ----
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
-
-import pytest
+from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.runtime import silence
 from bus_kv.runtime.silence import Address, SilenceWatch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import pytest
 
 OTHER = ("other", 4222)
 FAULT_S, END_S = 10.0, 60.0
