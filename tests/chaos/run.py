@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.client.admin import move
+from bus_kv.knobs import Knobs
 from tests.chaos.checker import Verdict, check_evidence, check_history, check_without_log
 from tests.chaos.cluster import FAILURES, ChaosCluster, in_time, order, server_processes
 from tests.chaos.cycles import check_transactions
@@ -39,6 +40,8 @@ PROGRESS_DEADLINE_S = 120.0
 """Timeout for the operations between two strikes."""
 ACCEPTED_DEADLINE_S = 90.0
 """Time without an accepted write that counts as a violation."""
+_PATIENT = Knobs(client_timeout_s=ACCEPTED_DEADLINE_S)
+"""Settings of the client that directs the trial and gathers the evidence. Its timeout is a violation too."""
 _SHORT_SHARE = 0.3
 """Fraction of short strikes, for faults with `may_be_short`."""
 _SHORT_S_MAX = 1.5
@@ -236,7 +239,7 @@ class Trial:
         )
         self.report.hand_overs = cluster.events.hand_overs
         self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
-        async with cluster, bus_kv.connect(options=cluster.connection) as db, AsyncExitStack() as stack:
+        async with cluster, bus_kv.connect(options=cluster.connection, knobs=_PATIENT) as db, AsyncExitStack() as stack:
             watching = asyncio.create_task(cluster.watch_health(db))
             try:
                 await cluster.wait_whole(db)
@@ -265,7 +268,7 @@ class Trial:
             await order(db, "config", {"auto_balance": False})
             await cluster.wait_whole(db)
         if self._plan.transactions:
-            await self._transactions.read_all(db, timeout_s=60)
+            await self._transactions.read_all(db, timeout_s=ACCEPTED_DEADLINE_S)
         return await gather_evidence(cluster, db, self._load.keys)
 
     async def _strike(self, cluster: ChaosCluster, db: Client) -> None:

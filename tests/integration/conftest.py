@@ -33,7 +33,7 @@ async def manual(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 
 @pytest.fixture
 async def db(cluster: Cluster) -> AsyncIterator[bus_kv.Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         yield db
 
 

@@ -1,10 +1,10 @@
 """An autoscaler that obeys outdated gauges never stops a member of a group (A1–A3)."""
 
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.shard_map import ShardMap
 from coordinator import coordinator
 from coordinator.balance import capacity
@@ -13,6 +13,9 @@ from tests.simulation.simulator.autoscaler import KNOBS, LEAST, MOST, run_autosc
 from tests.simulation.simulator.world import Violation
 from tests.simulation.stage import Stage
 from tests.support.slow import slow
+
+if TYPE_CHECKING:
+    from bus_kv.protocol.autoscaling import Autoscaling
 
 
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 5))])

@@ -21,8 +21,10 @@ import nats
 from nats.errors import NoRespondersError
 from nats.errors import TimeoutError as NatsTimeoutError
 
+import bus_kv
 from bus_kv.client.admin import why_not_settled
 from bus_kv.errors import BusKVError
+from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicMap
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
 
     from nats.aio.client import Client as NatsClient
+
+    from bus_kv.client.client import Client
 
 KNOBS = {
     "disk_slow_ms": 60_000,
@@ -45,6 +49,8 @@ KNOBS = {
     "split_load_s": 3600,
 }
 """Settings of all test clusters: shorter timeouts. A busy machine causes no split and no slow disk."""
+PATIENT = Knobs(client_timeout_s=DEADLINE_S)
+"""Settings of a client whose timeout would fail the test."""
 POLL_S, POLL_S_MAX = 0.02, 0.2
 """The pause between two polls grows with the wait, because each poll costs CPU time."""
 
@@ -438,6 +444,10 @@ class Cluster:
         return ran
 
     # ---- requests ----
+
+    def client(self) -> Client:
+        """Return a Python client that retries for as long as a test waits. A busy machine can stall for 10 s."""
+        return bus_kv.connect(self.url, root=self.root, knobs=PATIENT)
 
     async def command(self, *arguments: str, stdin: bytes = b"") -> Ran:
         """Run a `bus-kv` command against this cluster."""

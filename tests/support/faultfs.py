@@ -23,15 +23,17 @@ import pickle
 import subprocess
 import sys
 import tempfile
-from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import pytest
 
 from tests.support import faultfs_server
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
 
 Kind: TypeAlias = Literal["read", "write", "fsync", "directory"]
 """The first three are calls on files. The last is a change or an fsync of a directory. While one of those is held, the

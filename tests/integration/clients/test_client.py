@@ -15,7 +15,7 @@ import bus_kv
 from bus_kv.errors import BusKVError, MalformedRequest, PreconditionFailed
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.runtime.connection import ConnectOptions
-from tests.support.cluster import cluster_on, until
+from tests.support.cluster import PATIENT, cluster_on, until
 from tests.support.command import DEADLINE_S
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ async def options(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def db(options: ConnectOptions) -> AsyncIterator[Client]:
-    async with bus_kv.connect(options=options) as client:
+    async with bus_kv.connect(options=options, knobs=PATIENT) as client:
         yield client
 
 
@@ -307,7 +307,7 @@ async def test_a_retry_loop_ends_when_the_client_is_closed(options: ConnectOptio
                 await asyncio.sleep(0)
 
     async with asyncio.timeout(DEADLINE_S):
-        async with bus_kv.connect(options=options) as client:
+        async with bus_kv.connect(options=options, knobs=PATIENT) as client:
             loops = [asyncio.create_task(put_for_ever()) for _ in range(20)]
             await client.put(key, "2")
         assert await asyncio.gather(*loops) == [True] * 20

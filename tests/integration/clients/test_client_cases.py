@@ -22,7 +22,6 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-import bus_kv
 from tests.clients.programs import LANGUAGES, Process, ask, command, running
 from tests.clients.proxy import Proxy
 from tests.clients.runner import BYTE_FIELDS
@@ -51,7 +50,7 @@ def marks_of(case: str) -> list[pytest.MarkDecorator]:
 async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cases")
     async with cluster_on(nats_url, folder, groups_at=["m"], **NO_DETECTION) as cluster:
-        async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+        async with cluster.client() as db:
             created = await db.create_keyspace(KEYSPACE, split_at=["m"], group="g1")
             await db.move_shard(created.shards[1], group="g2")
         await cluster.wait_healthy()
@@ -101,7 +100,7 @@ def matches(result: Any, expected: Any, names: dict[str, Any]) -> bool:
 
 @pytest.mark.parametrize("case", [pytest.param(case, marks=marks_of(case)) for case in CASES])
 async def test_case(cluster: Cluster, language: str, runner: Process, case: str) -> None:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         keys = [entry.key async for entry in db.scan(keys_only=True, keyspace=KEYSPACE)]
         await db.delete_many(keys, keyspace=KEYSPACE)
     proxy, names = Proxy(cluster), dict[str, Any]()

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import bus_kv
 from tests.clients.programs import LANGUAGES, Process, ask, command, running
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.replicas import FAST_DETECTION
@@ -22,7 +21,7 @@ async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str,
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         cluster = await enter(cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION))
-        db = await enter(bus_kv.connect(cluster.url, root=cluster.root))
+        db = await enter(cluster.client())
         jobs = {"job/orphan": "work of a dead worker"}
         await db.put("job/orphan/lease", "a dead worker")
         await db.put_many(jobs)

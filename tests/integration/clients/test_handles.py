@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 import pytest_asyncio
@@ -15,10 +14,13 @@ import pytest_asyncio
 import bus_kv
 from bus_kv import Client, Conflict, HandleTransaction, KeyspaceHandle, PreconditionFailed, ValueMismatch
 from bus_kv.errors import KeyspaceUnknown, ShardUnavailable
-from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, unique, until
 from tests.support.command import DEADLINE_S
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+    from pathlib import Path
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -31,10 +33,6 @@ class Order:
 
 TEA, RICE, BAD = Order("tea"), Order("rice", 2), '{"item":"tea","amount":"many"}'
 NEVER_S = 1e6
-
-
-def connect(cluster: Cluster) -> Client:
-    return bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S))
 
 
 async def until_true(condition: Callable[[], bool]) -> None:
@@ -53,7 +51,7 @@ async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def db(shared: Cluster) -> AsyncIterator[Client]:
-    async with connect(shared) as client:
+    async with shared.client() as client:
         yield client
 
 
@@ -144,7 +142,7 @@ async def test_a_value_that_does_not_fit_fails_only_its_own_read(db: Client, ord
 
 
 async def test_no_update_of_several_clients_is_lost(shared: Cluster, db: Client, key: str) -> None:
-    async with connect(shared) as other:
+    async with shared.client() as other:
         handles = [client.keyspace("default", type=int) for client in (db, other)] * 15
         values = await asyncio.gather(*[h.update(key, lambda n: (n or 0) + 1, timeout_s=DEADLINE_S) for h in handles])
     assert sorted(values) == [*range(1, 31)]
@@ -265,7 +263,7 @@ async def test_a_mirror_admits_that_it_may_be_stale_while_only_backups_answer(
 
 
 async def test_a_mirror_survives_a_failover(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster, cluster.client() as db:
         numbers = db.keyspace("default", type=int)
         async with numbers.mirror(sync_interval_s=0.05) as mirror:
             cluster.kill(await cluster.primary())

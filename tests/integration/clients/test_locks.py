@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv import Client, Leader, LockLost, LockTimeout, SessionLost, Transaction
 from bus_kv.errors import ClientClosed, Conflict, KeyspaceUnknown, MalformedRequest, PreconditionFailed
 from tests.support.cluster import cluster_on, until
@@ -42,7 +41,7 @@ async def test_locks_elections_and_sessions(nats_url: str, tmp_path: Path) -> No
     ]
     async with (
         cluster_on(nats_url, tmp_path, groups_at=["_lock/job/t"], **NO_DETECTION) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root) as db,
+        cluster.client() as db,
     ):
         for case in cases:
             await case(db)
@@ -269,7 +268,7 @@ async def a_session_leaves_the_writes_of_others_alone(db: Client) -> None:
 
 
 async def closing_the_client_ends_everything(db: Client, cluster: Cluster) -> None:
-    closing, is_held = await bus_kv.connect(cluster.url, root=cluster.root), asyncio.Event()
+    closing, is_held = await cluster.client(), asyncio.Event()
 
     async def hold() -> None:
         async with closing.lock("job", ttl_ms=LONG_MS):

@@ -12,7 +12,6 @@ import pytest
 import pytest_asyncio
 from nats.aio.msg import Msg
 
-import bus_kv
 from bus_kv import Client
 from bus_kv.coordination.lock import LockKeys
 from bus_kv.protocol.codec import encode_cbor
@@ -34,7 +33,7 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         yield db
 
 

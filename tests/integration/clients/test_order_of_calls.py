@@ -23,10 +23,6 @@ if TYPE_CHECKING:
 CANCEL_AFTER_S = 0.05
 
 
-def client(cluster: Cluster) -> Client:
-    return bus_kv.connect(cluster.url, root=cluster.root)
-
-
 async def put_txn(db: Client, key: str) -> None:
     async with db.transaction() as tx:
         tx.put(key, "old")
@@ -58,7 +54,7 @@ WRITES: dict[str, Callable[[Client, str], Awaitable[Any]]] = {
 async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster, times: int) -> None:
     calls = [(name, f"{name} {i}") for name in WRITES for i in range(times)]
     keys = [key for _, key in calls]
-    async with client(cluster) as db:
+    async with cluster.client() as db:
         await db.put_many(dict.fromkeys(keys, "0"))
         paused = await cluster.primary()
         cluster.pause(paused)
@@ -73,7 +69,7 @@ async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster, ti
 
 @pytest.mark.slow
 async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(cluster: Cluster) -> None:
-    async with client(cluster) as db:
+    async with cluster.client() as db:
         await db.put("k", "0")
         paused = await cluster.primary()
         cluster.pause(paused)
@@ -81,7 +77,7 @@ async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(clu
         await asyncio.wait([put], timeout=CANCEL_AFTER_S)  # let the client send it
     with pytest.raises(bus_kv.OutcomeUnknown):
         await put
-    async with client(cluster) as db:
+    async with cluster.client() as db:
         await db.put("k", "new")
         cluster.resume(paused)
         await cluster.until_members("n1", "n2", "n3")
@@ -90,13 +86,13 @@ async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(clu
 
 @pytest.mark.slow
 async def test_a_named_request_can_be_repeated_after_the_client_was_closed(cluster: Cluster) -> None:
-    async with client(cluster) as db:
+    async with cluster.client() as db:
         await db.put("k", "0")
         paused = await cluster.primary()
         cluster.pause(paused)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(db.put("k", "1", request_id="secret:1"), CANCEL_AFTER_S)
-    async with client(cluster) as db:
+    async with cluster.client() as db:
         await db.put("k", "1", request_id="secret:1")
         cluster.resume(paused)
         assert (await db.get("k")).text == "1"

@@ -19,7 +19,6 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.errors import CursorTooOld, MalformedRequest, OutcomeUnknown, PreconditionFailed
-from bus_kv.knobs import Knobs
 from bus_kv.tools.backup import history, take
 from bus_kv.tools.backup.folder import BackupError, Folder, rows_of
 from bus_kv.tools.backup.restore import restore
@@ -40,10 +39,6 @@ if TYPE_CHECKING:
 in_module = pytest.mark.asyncio(loop_scope="module")
 
 
-def connect(cluster: Cluster) -> Client:
-    return bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S))
-
-
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("backup")
@@ -53,7 +48,7 @@ async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def kv(shared: Cluster) -> AsyncIterator[Client]:
-    async with connect(shared) as db:
+    async with shared.client() as db:
         yield db
 
 
@@ -131,7 +126,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
     folder = Folder(str(path))
     async with (
         cluster_on(nats_url, tmp_path / "a", nodes=3, groups_at=["j", "t"], **FAST_DETECTION) as old,
-        connect(old) as db,
+        old.client() as db,
         asyncio.TaskGroup() as group,
     ):
         await db.put_many(dict.fromkeys(ACCOUNTS, "100") | {k: "0" for p in PAIRS for k in p})
@@ -183,13 +178,13 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
 
     for nodes in (1, 5):
         async with cluster_on(nats_url, tmp_path / f"new{nodes}", nodes=nodes) as new:
-            async with connect(new) as db:  # like a restore that is in progress, or has died
+            async with new.client() as db:  # like a restore that is in progress, or has died
                 await db.stage_keyspace("default", above_epoch=5_000_000)
             refused = await new.command("backup", str(path))
             assert (refused.code, "another cluster" in refused.err) == (1, True)
             done = await ok(new, "restore", path)
             assert done["keyspaces"] == {"default": {"keys": len(rows), "expired": 0}}
-            async with connect(new) as db:
+            async with new.client() as db:
                 entries = [entry async for entry in db.scan()]
             assert {e.key: e.value for e in entries} == newest(path, "default")
             assert min(e.version or (0, 0) for e in entries) > max(versions)
@@ -279,7 +274,7 @@ async def test_only_a_staged_keyspace_takes_imports_and_a_repeat_changes_nothing
 async def test_a_restore_outlasts_a_move_and_the_death_of_a_primary(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, policy: str
 ):
-    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster, cluster.client() as db:
         await db.create_keyspace("old", policy=policy, shards=1 if policy == "hash" else None)
         await db.put_many({b"k%05d" % i: os.urandom(i % 5000) for i in range(6000)}, keyspace="old", ttl_ms=3_600_000)
         folder = Folder(str(tmp_path / "backup"))
@@ -305,7 +300,7 @@ async def test_a_restore_outlasts_a_move_and_the_death_of_a_primary(
 
 @pytest.mark.slow
 async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path) as cluster, cluster.client() as db:
 
         async def step(kind: str, **fields: Any) -> Any:
             inbox = "node.n1.inbox"
@@ -457,7 +452,7 @@ async def test_a_key_that_has_expired_since_the_backup_is_not_restored(
 
 @pytest.mark.slow
 async def test_a_default_keyspace_with_keys_is_not_replaced_silently(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path / "a") as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path / "a") as cluster, cluster.client() as db:
         await ok(cluster, "backup", tmp_path / "b")
         await db.put("a", "written since")
         assert (await cluster.command("restore", str(tmp_path / "b"))).code == 1
@@ -497,7 +492,7 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
     """The steps of docs/how-to/backup.md, with an operator who has forgotten to stop the backups."""
     path = tmp_path / "backups"
     async with cluster_on(nats_url, tmp_path / "a", **FAST_DETECTION) as cluster:
-        async with connect(cluster) as db:
+        async with cluster.client() as db:
             await db.create_keyspace("users", policy="hash", shards=2)
             await db.put("a", "1")
             await db.put("b", "2", keyspace="users")
@@ -514,7 +509,7 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
         refused = await cluster.command("backup", str(path), "--keep", "1ms")
         assert (refused.code, "has lost a shard" in refused.err) == (1, True), refused.err
         await ok(cluster, "restore", path, "--replace", "--yes")
-        async with connect(cluster) as db:
+        async with cluster.client() as db:
             assert await contents(db, "default") == {b"a": (b"1", None)}
             assert await contents(db, "users") == {b"b": (b"2", None)}
         assert (await ok(cluster, "backup", path))["rows"] == 2

@@ -16,11 +16,10 @@ import pytest
 import pytest_asyncio
 
 from bus_kv import connect
-from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.nats_server import next_free_port
 from bus_kv.runtime.connection import ConnectOptions
-from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.cluster import PATIENT, Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module, until_gone
 from tests.support.probes import probe
 from tests.support.replicas import NO_DETECTION
@@ -412,7 +411,7 @@ async def test_up_with_autoscale_grows_and_shrinks_under_load_and_loses_no_write
         )
         return {node.id for node in map.nodes} == members == ids and bool(is_exported)
 
-    async with connect(about["nats"], knobs=Knobs(client_timeout_s=DEADLINE_S)) as db, asyncio.TaskGroup() as group:
+    async with connect(about["nats"], knobs=PATIENT) as db, asyncio.TaskGroup() as group:
         assert (await db.map()).settings["autoscale"] == "3:6"
         for writer in range(4):
             group.create_task(write(writer))
@@ -422,7 +421,7 @@ async def test_up_with_autoscale_grows_and_shrinks_under_load_and_loses_no_write
             await until(partial(has_nodes, count))
             assert len(written) > before
         is_done = True
-    async with connect(about["nats"], knobs=Knobs(client_timeout_s=DEADLINE_S)) as db:
+    async with connect(about["nats"], knobs=PATIENT) as db:
         assert {entry.key: entry.value async for entry in db.scan()} == {key.encode(): key.encode() for key in written}
     log = (tmp_path / "c1.log").read_text()
     for id in ("n4", "n5", "n6"):

@@ -53,10 +53,7 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
     file = tmp_path / "all.jsonl"
     assert (await cluster.command("dump", "-o", str(file), "--json")).document()["rows"] == 306
 
-    async with (
-        cluster_on(nats_url, tmp_path / "target") as target,
-        bus_kv.connect(target.url, root=target.root) as copy,
-    ):
+    async with cluster_on(nats_url, tmp_path / "target") as target, target.client() as copy:
         loaded = await target.command("load", str(file), "--json")
         assert (loaded.code, loaded.err, loaded.document()["rows"]) == (0, "", 306)
         map = await copy.map()

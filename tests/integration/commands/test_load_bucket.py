@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import nats
 import pytest
 
-import bus_kv
 from bus_kv.tools.load.bucket import duration_ns
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S, Fork, run_module, start_fork
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+    import bus_kv
     from bus_kv.local.nats_server import NatsServer
     from tests.support.cluster import Cluster
 
@@ -226,7 +226,7 @@ async def test_follow_applies_every_change_through_a_restart_of_nats_and_a_failo
 ) -> None:
     async with (
         cluster_on(nats_server.url, tmp_path / "cluster", nodes=3, **FAST_DETECTION) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root) as db,
+        cluster.client() as db,
     ):
         source = await Source(cluster).create(subject_delete_marker_ttl=10**9)
         expected = {"kept": b"1", "deleted": b"1"}

@@ -10,8 +10,6 @@ from urllib.parse import unquote_to_bytes
 
 import pytest
 
-import bus_kv
-from bus_kv.knobs import Knobs
 from tests.support.cluster import cluster_on, flush, until
 from tests.support.command import DEADLINE_S
 from tests.support.publisher import publisher
@@ -21,14 +19,9 @@ if TYPE_CHECKING:
 
     from bus_kv.local.nats_server import NatsServer
 
-KNOBS = Knobs(client_timeout_s=DEADLINE_S)
-
 
 async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_first(nats_url: str, tmp_path: Path):
-    async with (
-        cluster_on(nats_url, tmp_path) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path) as cluster, cluster.client() as db:
         client, base = cluster.bus.client, f"{cluster.root}.change.default"
         europe = await client.subscribe(f"{base}.eu.>")
         await flush(client)
@@ -66,10 +59,7 @@ async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_
 async def test_a_stream_gets_every_change_once_in_order_although_everything_restarts(
     nats_server: NatsServer, tmp_path: Path
 ):
-    async with (
-        cluster_on(nats_server.url, tmp_path) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
-    ):
+    async with cluster_on(nats_server.url, tmp_path) as cluster, cluster.client() as db:
         jetstream = cluster.bus.client.jetstream(timeout=DEADLINE_S)
         subjects = [f"{cluster.root}.change.default.count.>"]
         await jetstream.add_stream(name="changes", subjects=subjects, duplicate_window=3600)

@@ -14,7 +14,6 @@ import pyarrow.parquet as pq
 import pytest
 import pytest_asyncio
 
-import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.errors import SqlFailed, SqlRefused
 from tests.support.cluster import Cluster, cluster_on, until
@@ -51,7 +50,7 @@ def command(env: dict[str, str]) -> Command:
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as client:
+    async with cluster.client() as client:
         yield client
 
 

@@ -14,14 +14,11 @@ import pyarrow.parquet
 import pytest
 import pytest_asyncio
 
-import bus_kv
-from bus_kv.client.client import Client
 from bus_kv.errors import CursorTooOld
-from bus_kv.knobs import Knobs
 from bus_kv.tools.backup import history, take
 from bus_kv.tools.backup.folder import Folder
 from tests.support.cluster import Cluster, cluster_on, unique, until
-from tests.support.command import DEADLINE_S, Ran, run_module, start_module
+from tests.support.command import Ran, run_module, start_module
 from tests.support.replicas import NO_DETECTION
 from tests.support.s3 import s3_server
 
@@ -29,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+    from bus_kv.client.client import Client
     from bus_kv.tools.backup.folder import Manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -48,7 +46,7 @@ async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def kv(shared: Cluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(shared.url, root=shared.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db:
+    async with shared.client() as db:
         yield db
 
 

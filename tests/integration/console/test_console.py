@@ -17,7 +17,6 @@ import pytest
 import pytest_asyncio
 import trustme
 
-import bus_kv
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.ranges import position_of
 from observability.console import data
@@ -33,6 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+    import bus_kv
+
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 shared = pytest_asyncio.fixture(scope="module", loop_scope="session")
 PASSWORD = {"BUS_KV_CONSOLE_PASSWORD": "a long pässword"}
@@ -47,7 +48,7 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
 
 @shared
 async def db(cluster: Cluster) -> AsyncIterator[bus_kv.Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         yield db
 
 

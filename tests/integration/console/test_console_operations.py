@@ -202,7 +202,7 @@ async def test_backups_go_to_the_given_folder(cluster: Cluster, web: Http, tmp_p
 
 
 async def test_the_last_completed_backup_of_each_keyspace_is_shown(cluster: Cluster, tmp_path: Path) -> None:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
 
         async def back_up(folder: Folder, *keyspaces: str) -> int:
             backup = Backup(db, folder, pytest.fail)

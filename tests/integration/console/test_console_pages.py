@@ -14,7 +14,6 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-import bus_kv
 from tests.support.cluster import cluster_on, until
 from tests.support.console import chromium, console_on, page_of
 from tests.support.replicas import NO_DETECTION
@@ -52,7 +51,7 @@ async def cluster(browser: Browser, nats_url: str, tmp_path_factory: pytest.Temp
 
 @shared
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         await db.put(HOT_KEY, "hot")
         await db.put_many({f"paged/{n:03}": str(n) for n in range(120)})
         await db.get_many([HOT_KEY] * HOT_READS)

@@ -8,7 +8,6 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, expect
 
-import bus_kv
 from bus_kv.core.counters import SAMPLE_S
 from tests.console.record import HOT_KEY
 from tests.console.replay import Replay, replay_on
@@ -141,7 +140,7 @@ async def test_every_page_works_with_a_thousand_shards(nats_url: str, tmp_path: 
     keys = [f"k{i:03}" for i in range(999)]
     async with (
         cluster_on(nats_url, tmp_path, auto_balance=0, **NO_DETECTION) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        cluster.client() as db,
         console_on(nats_url, cluster.root) as url,
     ):
         await db.create_keyspace("shop", split_at=keys[1:])

@@ -84,7 +84,7 @@ async def test_the_readme_and_the_guides_for_python(
         example = example.replace(URL, f'{cluster.url}", root="{cluster.root}')
         assert await run(sys.executable, "-c", example, folder=tmp_path) == shown(example)
 
-        async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+        async with cluster.client() as db:
             for name in ("python", "transactions", "watch", "locks", "elections", "sessions", "purge"):
                 page = f"docs/how-to/{name}.md"
                 example = "".join(blocks(page, "python"))
@@ -108,7 +108,7 @@ async def test_the_guides_for_sql_and_names(cluster: Cluster, tmp_path: Path) ->
 
 
 async def test_the_guides_for_handles(one_node: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    async with bus_kv.connect(one_node.url, root=one_node.root) as db:
+    async with one_node.client() as db:
         for page in ("typed-values", "mirror", "secondary-index"):
             example = "".join(blocks(f"docs/how-to/{page}.md", "python"))
             code = compile(example, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
@@ -119,7 +119,7 @@ async def test_the_guides_for_handles(one_node: Cluster, capsys: pytest.CaptureF
 async def test_limits(one_node: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     page = "docs/how-to/limits.md"
     example = "".join(blocks(page, "python"))
-    async with bus_kv.connect(one_node.url, root=one_node.root) as db:
+    async with one_node.client() as db:
         await eval(compile(example, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), {"db": db})
     assert capsys.readouterr().out == shown(example)
     for command in "".join(blocks(page, "sh")).splitlines():

@@ -208,7 +208,7 @@ async def test_a_returning_primary_reports_its_truncation(cluster: Cluster) -> N
 @pytest.mark.slow
 async def test_stats_and_status_show_suspects_and_missing_replicas(cluster: Cluster) -> None:
     await cluster.admin("config", auto_failover=False)
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         await db.put("a", "1")
         assert await db.is_cluster_healthy()
         stats = await db.get_cluster_stats()

@@ -443,7 +443,7 @@ async def test_the_python_client_goes_through_failovers(cluster: Cluster) -> Non
 
         await until(are_there)
 
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         async with asyncio.TaskGroup() as group:
             writers = [group.create_task(write(db, task)) for task in range(8)]
             for node in ("n2", "n3"):

@@ -3,7 +3,6 @@
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-import bus_kv
 from tests.support.cluster import cluster_on
 from tests.support.replicas import NO_DETECTION, NODES
 from tests.support.strace import Trace, traced
@@ -19,7 +18,7 @@ async def test_every_counted_member_has_fsynced_before_the_acknowledgement(nats_
             node: await stack.enter_async_context(traced(cluster.pid(node), tmp_path / f"{node}.strace"))
             for node in NODES
         }
-        async with bus_kv.connect(nats_url, root=cluster.root) as db:
+        async with cluster.client() as db:
             assert await cluster.primary() == "n1"
             for level, counted in COUNTED.items():
                 for i in range(PUTS):

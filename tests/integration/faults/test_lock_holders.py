@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 
 import pytest
 
-import bus_kv
 from bus_kv.local.link import Link
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S, Fork, start_fork
@@ -21,6 +20,7 @@ from tests.support.slow import slow
 if TYPE_CHECKING:
     from pathlib import Path
 
+    import bus_kv
     from tests.support.cluster import Cluster
 
 
@@ -87,7 +87,7 @@ async def test_one_holder_commits_at_a_time_and_all_get_turns(faults: list[str],
     async with AsyncExitStack() as stack:
         enter, nodes = stack.enter_async_context, 3 if "primary" in faults else 1
         cluster = await enter(cluster_on(nats_url, tmp_path, nodes=nodes, groups_at=["_lock/job/t"], **FAST_DETECTION))
-        db = await enter(bus_kv.connect(cluster.url, root=cluster.root))
+        db = await enter(cluster.client())
         programs = LockPrograms(cluster, db, stack)
         for name in "abc":
             await programs.start(name)
@@ -123,7 +123,7 @@ async def test_a_failover_loses_neither_a_lock_nor_a_session(nats_url: str, tmp_
     """The simulator has the failover that takes exactly half the TTL. This TTL leaves time for a busy machine."""
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root) as db,
+        cluster.client() as db,
         db.lock("job", ttl_ms=20_000) as lock,
         db.session(20_000) as session,
     ):

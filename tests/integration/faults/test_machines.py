@@ -25,7 +25,7 @@ from tests.bench.machines import PRIMARY, lose_machine
 from tests.chaos import machines
 from tests.chaos.cluster import ChaosCluster, order, server_processes
 from tests.clients import programs
-from tests.support.cluster import until
+from tests.support.cluster import PATIENT, until
 from tests.support.command import DEADLINE_S, REPOSITORY, run_module
 from tests.support.nats_cluster import NatsCluster
 from tests.support.roles import user
@@ -70,7 +70,7 @@ async def test_no_client_loses_its_lock_or_session_when_the_machine_of_the_prima
 @pytest.mark.usefixtures("each_nats_release")
 async def test_the_leader_of_the_map_and_the_active_coordinator_make_way_for_a_primary(tmp_path: Path) -> None:
     cluster = ChaosCluster(tmp_path, servers=server_processes(tmp_path, 3), knobs={"separate_after_s": 0.5})
-    async with cluster, bus_kv.connect(options=cluster.connection) as db:
+    async with cluster, bus_kv.connect(options=cluster.connection, knobs=PATIENT) as db:
         await cluster.wait_whole(db)
         await until(lambda: machines.is_settled(cluster, db))
         for role in ("leader", "coordinator"):
@@ -91,7 +91,7 @@ no_auth_user: a
 async def test_doctor_warns_if_nats_forbids_moving_the_leader_and_the_cluster_serves(tmp_path: Path) -> None:
     servers = NatsCluster(tmp_path, extra=NO_STEP_DOWN).servers
     cluster = ChaosCluster(tmp_path, servers=servers, knobs={"separate_after_s": 0.5})
-    async with cluster, bus_kv.connect(options=cluster.connection) as db:
+    async with cluster, bus_kv.connect(options=cluster.connection, knobs=PATIENT) as db:
         await cluster.wait_whole(db)
         await order(db, "transfer", {"shard": "s1", "to": machines.node_on(cluster, await cluster.jetstream_leader())})
 
@@ -180,7 +180,7 @@ async def test_with_the_settings_of_the_guides_an_application_leaves_a_frozen_ma
         programs.command(language, "worker")  # skips without the language
     servers = NatsCluster(tmp_path, route_ping="1s").servers
     cluster = ChaosCluster(tmp_path, servers=servers, knobs={"separate_after_s": 0.5})
-    async with cluster, bus_kv.connect(options=cluster.connection) as db, AsyncExitStack() as stack:
+    async with cluster, bus_kv.connect(options=cluster.connection, knobs=PATIENT) as db, AsyncExitStack() as stack:
         await cluster.wait_whole(db)
         await until(lambda: machines.is_settled(cluster, db))
         machine = await machines.machine_of_primary(cluster, db)

@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import BusKVError, ValueTooLarge
-from bus_kv.knobs import Knobs
 from bus_kv.local.nats_server import NatsServer, read_info
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli.publisher import Publication, Publisher
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
 
     from bus_kv.client.client import Client
 
-KNOBS = Knobs(client_timeout_s=DEADLINE_S)
 KB, MB = 1 << 10, 1 << 20
 REFUSAL = "this cluster accepts values up to"
 """The text of VALUE_TOO_LARGE. On a busy machine it may follow a late attempt, and then OUTCOME_UNKNOWN quotes it."""
@@ -80,7 +77,7 @@ async def until_followed(cluster: Cluster, max_payload: int) -> None:
 async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_path: Path):
     async with cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=3600) as cluster:
         await reload(nats_server, 8 * MB)
-        async with bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db:
+        async with cluster.client() as db:
             await check_small_requests(db)
             assert "max_payload of this client is 8388608" in (await db.health()).reasons[-1]
             large, small = await asyncio.gather(
@@ -105,7 +102,7 @@ async def test_a_cluster_accepts_larger_values_after_a_reload(nats_server: NatsS
     async with cluster_on(nats_server.url, tmp_path, max_payload_check_s=0.2, **NO_DETECTION) as cluster:
         await reload(nats_server, 2 * MB)
         await until_followed(cluster, 2 * MB)
-        async with bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db:
+        async with cluster.client() as db:
             await db.put("large", b"v" * (MB + 1))
             assert (await db.get("large")).value == b"v" * (MB + 1)
 
@@ -114,7 +111,7 @@ async def test_a_cluster_accepts_larger_values_after_a_reload(nats_server: NatsS
 async def test_all_processes_follow_a_reload(nats_server: NatsServer, tmp_path: Path):
     async with (
         cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=0.2, **NO_DETECTION) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
+        cluster.client() as db,
     ):
         await reload(nats_server, 8 * MB)
         await until_followed(cluster, 8 * MB)
@@ -138,10 +135,7 @@ async def test_all_processes_follow_a_reload(nats_server: NatsServer, tmp_path: 
 async def test_the_servers_of_a_nats_cluster_differ(tmp_path: Path):
     async with NatsCluster(tmp_path / "nats", sync_always=False) as servers:
         await reload(servers.servers[1], 128 * KB)
-        async with (
-            cluster_on(servers.urls[0], tmp_path, nodes=0, layout_wait_s=10) as cluster,
-            bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
-        ):
+        async with cluster_on(servers.urls[0], tmp_path, nodes=0, layout_wait_s=10) as cluster, cluster.client() as db:
             cluster.start_coordinator()
             for i, url in enumerate(servers.urls, 1):
                 cluster.start_node(f"n{i}", f"--nats={url}")
@@ -159,7 +153,7 @@ async def test_the_limit_of_an_account_counts(nats_binary: Path, tmp_path: Path)
     async with (
         NatsServer(tmp_path / "nats", binary=nats_binary, extra=account) as server,
         cluster_on(server.url, tmp_path) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
+        cluster.client() as db,
     ):
         await until_followed(cluster, 128 * KB)
         await check_small_requests(db)

@@ -9,7 +9,6 @@ from time import monotonic_ns
 
 import pytest
 
-import bus_kv
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.logged import logged_in
 from bus_kv.protocol.ranges import PREFIX_BYTES
@@ -77,7 +76,7 @@ async def live(cluster: Cluster, disk: FaultyDisk) -> dict[str, int]:
     await cluster.until_ok("put", key="other", value="v", consistency="all")
     acknowledged.update(dict.fromkeys(COPIED, monotonic_ns()))
     await write()
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         await cluster.until_ok("admin.split", shard="s1", at="m")
         await db.move_shard((await db.map()).shards[1].id, "g2")
     await write()

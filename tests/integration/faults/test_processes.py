@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-import bus_kv
 from bus_kv.local.nats_server import NatsServer
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S
@@ -263,7 +262,7 @@ async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
 @pytest.mark.slow
 async def test_all_processes_reconnect_after_a_nats_restart(nats_server: NatsServer, tmp_path: Path) -> None:
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=2) as cluster:
-        async with bus_kv.connect(nats_server.url, root=cluster.root) as db:
+        async with cluster.client() as db:
             receipt = await db.put("a", "1")
             recorder = Recorder(cluster)
             await recorder.until_more(50)

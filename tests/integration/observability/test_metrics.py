@@ -19,7 +19,6 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from prometheus_client.parser import text_string_to_metric_families
 
-import bus_kv
 from bus_kv.errors import PreconditionFailed
 from bus_kv.local.nats_server import free_ports
 from observability.catalogue import (
@@ -154,7 +153,7 @@ async def test_the_client_records_metrics_if_the_program_has_a_provider(
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader])
     monkeypatch.setattr(api, "get_meter", provider.get_meter)
-    async with cluster_on(nats_url, tmp_path) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path) as cluster, cluster.client() as db:
         await db.put("a", "1")
         await db.get("a")
         with pytest.raises(PreconditionFailed):

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import bus_kv
 from bus_kv.client.admin import rebalance
 from bus_kv.errors import ShardUnavailable
 from tests.support.cluster import cluster_on, until
@@ -24,10 +23,7 @@ BOUNDS = ["2", "5", "7"]
 
 
 async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=4) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=3, groups=4) as cluster, cluster.client() as db:
         with pytest.raises(ShardUnavailable, match="add a node first"):
             await db.admin("drain", {"node": "n1"})
         await db.create_keyspace("spread", split_at=BOUNDS)
@@ -65,7 +61,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: 
 async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_write(
     nats_url: str, tmp_path: Path
 ) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, cluster.client() as db:
         await db.create_keyspace("spread")
         written = {f"{i % 10}/old/{i}": "x" * 1000 for i in range(2000)}
         await db.put_many([*written.items()], keyspace="spread")
@@ -123,10 +119,7 @@ async def test_rebalance_spreads_the_load_where_it_is_not_automatic(nats_url: st
 
 @pytest.mark.slow
 async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=1, auto_balance=0) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=1, auto_balance=0) as cluster, cluster.client() as db:
         await db.put_many([(f"{i:03}", "x") for i in range(100)])
 
         async def is_planned() -> bool:
@@ -161,7 +154,7 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
 async def test_rebalance_evens_out_bytes_per_node(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=2, groups=4, balance_bytes_min=10_000) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        cluster.client() as db,
     ):
         await db.admin("config", {"auto_balance": False})
         await db.create_keyspace("sizes", replication_factor=1, split_at=["b", "c", "d"])

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv.client.admin import merge, migrate
 from bus_kv.errors import PreconditionFailed
 from tests.support.cluster import cluster_on, until
@@ -27,7 +26,7 @@ async def test_shards_split_move_and_merge_while_clients_write(
 ) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=4, auto_balance=0, **NO_DETECTION) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        cluster.client() as db,
     ):
         before = {"key": "m/once", "value": "1", "request_id": "client:1"}
         first, written = await db.call("put", before), {"m/once": "1"}
@@ -72,7 +71,7 @@ async def test_shards_split_move_and_merge_while_clients_write(
 
 
 async def test_a_receipt_of_a_merged_shard_is_still_answered(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, cluster.client() as db:
         right = (await db.admin("split", {"shard": "s1", "at": "m"}))["new"]["id"]
         receipt = await db.put("x", "1", consistency="one")
         await merge(db, "s1", right)

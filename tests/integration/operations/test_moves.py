@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
@@ -55,8 +54,7 @@ async def cluster(nats_url: str, tmp_path: Path, knobs: dict[str, Any]) -> Async
 
 @pytest.fixture
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    knobs = Knobs(client_timeout_s=DEADLINE_S)
-    async with bus_kv.connect(cluster.url, root=cluster.root, knobs=knobs) as db:
+    async with cluster.client() as db:
         yield db
 
 

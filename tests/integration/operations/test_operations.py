@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import bus_kv
 from bus_kv.client.admin import move
 from tests.support.cluster import cluster_on, until
 from tests.support.collector import running_collector
@@ -17,8 +16,6 @@ from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    import pytest
 
 
 @pytest.mark.slow
@@ -30,7 +27,7 @@ async def test_operations_are_reported_and_traced(
             monkeypatch.setenv(name, value)
         async with (
             cluster_on(nats_url, tmp_path, nodes=4, auto_balance=0, **NO_DETECTION) as cluster,
-            bus_kv.connect(nats_url, root=cluster.root) as db,
+            cluster.client() as db,
         ):
             events: dict[str, list[dict[str, Any]]] = defaultdict(list)
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import PreconditionFailed
 from tests.support.cluster import Cluster, cluster_on, until
 
@@ -20,7 +19,7 @@ async def states(cluster: Cluster) -> dict[str, str]:
 
 
 async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, cluster.client() as db:
         cluster.start_node("n4")
         await cluster.wait_healthy()
         with pytest.raises(PreconditionFailed, match="nodes drain n1"):

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import MalformedRequest
 from tests.support.cluster import cluster_on, until
 from tests.support.writers import overwriting
@@ -20,7 +19,7 @@ async def test_a_shard_that_has_outgrown_its_size_is_split_and_merged_when_it_ha
 ) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, tidy_after_s=0.5, load_window_s=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        cluster.client() as db,
     ):
         await db.put_many([(f"{i:04}", "x" * 10_000) for i in range(250)])
         await db.admin("config", {"split_mb": 1})
@@ -43,7 +42,7 @@ async def test_a_shard_that_has_outgrown_its_size_is_split_and_merged_when_it_ha
 async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, load_window_s=1, split_load_s=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        cluster.client() as db,
     ):
         written: dict[str, str] = {}
         await db.admin("config", {"split_load": 1})
@@ -61,7 +60,7 @@ async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: P
 
 
 async def test_an_impossible_split_is_refused_with_a_reason(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, cluster.client() as db:
         await db.put("only", "1")
         with pytest.raises(MalformedRequest, match="fewer than two keys"):
             await db.admin("split", {"shard": "s1"})

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, PreconditionFailed
-from bus_kv.knobs import Knobs
 from tests.support.cluster import cluster_on, until
 from tests.support.replicas import NO_DETECTION
 
@@ -121,7 +119,7 @@ async def test_a_replacement_under_load_survives_a_kill_in_the_middle(
 ) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups_at=["m"], lease_s=1, **NO_DETECTION) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=60)) as db,
+        cluster.client() as db,
     ):
         await db.put_many([(key, "old") for key in KEYS])
         staged = await db.stage_keyspace("default", policy="hash", shards=2, above_epoch=10**6)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from nats.errors import NoRespondersError
 
-import bus_kv
 from bus_kv.client.admin import set_replication_factor
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S
@@ -32,7 +31,7 @@ async def cluster(request: pytest.FixtureRequest, nats_url: str, tmp_path: Path)
 async def alone(one_node: Cluster) -> AsyncIterator[Client]:
     """A client of one node. A group of one member orders and evaluates requests as any other does."""
     await one_node.admin("config", auto_balance=False)
-    async with bus_kv.connect(one_node.url, root=one_node.root) as db:
+    async with one_node.client() as db:
         yield db
 
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import bus_kv
 from bus_kv.client.queries import SCAN, pages
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.ranges import position_of
@@ -50,10 +49,7 @@ async def check(db: Client, written: dict[str, str]) -> None:
 
 
 async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, groups=2, auto_balance=0) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, groups=2, auto_balance=0) as cluster, cluster.client() as db:
         created = await db.create_keyspace(USERS, policy="hash", shards=4)
         assert len(created.shards) == 4
         assert created == await db.create_keyspace(USERS, policy="hash", shards=4), "a repeat"
@@ -95,7 +91,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp
 
 @pytest.mark.slow
 async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, cluster.client() as db:
         (shard,) = (await db.create_keyspace(USERS, policy="hash")).shards
         written = {f"user/{i}": "" for i in range(COUNT)}
         await db.put_many(written, keyspace=USERS)
@@ -131,7 +127,7 @@ async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
 
 @pytest.mark.slow
 async def test_commands_show_shard_bounds_as_hashes(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, cluster.client() as db:
 
         async def run(line: str) -> str:
             ran = await cluster.command(*line.split())

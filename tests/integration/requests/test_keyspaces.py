@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest
 from tests.support.cluster import cluster_on, until
 from tests.support.writers import write
@@ -20,10 +19,7 @@ pytestmark = pytest.mark.slow
 
 
 async def test_a_keyspace_is_separate_and_its_shards_are_spread(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=3) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=3, groups=3) as cluster, cluster.client() as db:
         with pytest.raises(KeyspaceUnknown):
             await db.put("apple", "1", keyspace="fruit")
         created = await db.create_keyspace("fruit", split_at=["h", "p"])
@@ -55,10 +51,7 @@ async def test_a_keyspace_is_separate_and_its_shards_are_spread(nats_url: str, t
 
 
 async def test_a_keyspace_changes_its_factor_alone_while_clients_write(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster, cluster.client() as db:
         await db.create_keyspace("spread", split_at=["5"])
         written, stop = {"0/old": "1", "9/old": "2"}, asyncio.Event()
         await db.put_many([*written.items()], keyspace="spread")

@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 
 import bus_kv
-from bus_kv.knobs import KEY_BYTES_MAX, Knobs
+from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.local.nats_program import find_nats_server
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
@@ -61,7 +61,7 @@ async def filled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
     async with (
         NatsServer(folder / "nats", extra=extra) as server,
         cluster_on(server.url, folder, nodes=2, replication_factor=1, **NO_DETECTION) as cluster,
-        bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
+        cluster.client() as db,
     ):
         assert db.sizes.max_payload == request.param
         data = {

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-import bus_kv
 from bus_kv.errors import CursorTooOld, MalformedRequest, QuotaExceeded
 from tests.support.cluster import assert_failure, cluster_on, unique, until
 
@@ -18,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+    import bus_kv
     from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -40,7 +40,7 @@ async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def kv(shared: Cluster) -> AsyncIterator[bus_kv.Client]:
-    async with bus_kv.connect(shared.url, root=shared.root) as db:
+    async with shared.client() as db:
         yield db
 
 
@@ -310,10 +310,7 @@ async def test_invalid_limits_are_refused(kv: bus_kv.Client) -> None:
 async def test_limits_outlast_a_split_and_hold_without_a_coordinator(nats_url: str, tmp_path: Path) -> None:
     # A node ignores the sizes in a heartbeat that has crossed a new map, and waits for the next regular one.
     knobs = KNOBS | {"heartbeat_interval_s": 1}
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=2, **knobs) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=3, groups=2, **knobs) as cluster, cluster.client() as db:
         space = await in_two_groups(db, quota_bytes=1000, default_ttl_ms=HOUR_MS)
         await db.put_many({"a": "x" * 600, "z": "x" * 600}, keyspace=space)
         await until_full(db, space)

@@ -10,14 +10,12 @@ import pytest
 import pytest_asyncio
 
 import bus_kv
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.watch import FROM_BEGINNING, Cursor
 from bus_kv.tools.backup import take
 from bus_kv.tools.backup.export import export
 from bus_kv.tools.backup.folder import Folder, rows_of
 from bus_kv.tools.backup.state import chains, state
 from tests.support.cluster import Cluster, assert_failure, cluster_on, unique, until
-from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
@@ -36,7 +34,7 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def db(cluster: Cluster) -> AsyncIterator[bus_kv.Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db:
+    async with cluster.client() as db:
         yield db
 
 

@@ -14,7 +14,6 @@ from bus_kv.errors import ConsistencyNotMet, ShardUnknown
 from bus_kv.knobs import Knobs
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import Cluster, assert_failure, cluster_on, until
-from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
 REQUESTS_TO_REACH_ALL_NODES = 12
@@ -34,7 +33,7 @@ async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def kv(shared: Cluster) -> AsyncIterator[bus_kv.Client]:
-    async with bus_kv.connect(shared.url, root=shared.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db:
+    async with shared.client() as db:
         yield db
 
 

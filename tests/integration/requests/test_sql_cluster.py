@@ -18,9 +18,7 @@ import pyarrow.parquet
 import pytest
 import pytest_asyncio
 
-import bus_kv
 from bus_kv.errors import BusKVError, KeyspaceUnknown, SqlRefused
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined
 from bus_kv.protocol.transactions import HOLD, Step
 from tests.support.cluster import Cluster, assert_failure, cluster_on, flush, until
@@ -93,10 +91,7 @@ class Model:
 @contextlib.asynccontextmanager
 async def three_groups(url: str, folder: Path, **knobs: Any) -> AsyncIterator[tuple[Cluster, Client]]:
     """Groups g1 to g3 have their primaries on n1 to n3, and the data of `Model(1)`. Node n4 has no replica."""
-    async with (
-        cluster_on(url, folder, nodes=3, groups_at=["h", "q"], **knobs) as cluster,
-        bus_kv.connect(url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
-    ):
+    async with cluster_on(url, folder, nodes=3, groups_at=["h", "q"], **knobs) as cluster, cluster.client() as db:
         for i in (1, 2, 3):
             await cluster.admin("transfer", shard=f"g{i}", to=f"n{i}")
         await cluster.admin("create_keyspace", keyspace="other", group="g2", policy="hash")
@@ -415,10 +410,7 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str,
 async def test_a_result_that_is_lost_with_its_node_is_computed_again(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=1, sql_result_mb=4) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=1, sql_result_mb=4) as cluster, cluster.client() as db:
         query, call = "SELECT md5(range::VARCHAR) FROM range(100000)", db.call
         cursors = [(await on_node(cluster, "n1", query=query))["cursor"] for _ in range(6)]
         assert (await cluster.bus.final("sql", cursor=cursors[0])).code == "SQL_FAILED", "evicted"
@@ -444,7 +436,7 @@ async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(nats_ur
         sent = await cluster.bus.client.subscribe(f"{cluster.root}.>")
         await flush(cluster.bus.client)
         for _ in range(4):
-            async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+            async with cluster.client() as db:
                 assert (await db.sql("SELECT count(*) FROM kv")).rows == [[0]]
         await flush(cluster.bus.client)
         subjects = {(await sent.next_msg()).subject for _ in range(sent.pending_msgs)}

@@ -10,7 +10,6 @@ import pytest
 
 import bus_kv
 from bus_kv.errors import ShardUnavailable
-from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.recorded import Recorder, entries_in_log, oplog, sql
 
@@ -74,7 +73,9 @@ async def test_repeated_kills_keep_every_write_exactly_once(nats_url: str, tmp_p
         await recorder.stop()
         await recorder.until_all_expired()
         if log_bytes_max > 1:
-            assert entries_in_log(cluster.data("n1"))[1] == 1, "no checkpoint, no trim"
+            # The only checkpoint is that of the new table, and it precedes the first write.
+            first_write = min(write.version[1] for write in recorder.done.values())
+            assert entries_in_log(cluster.data("n1"))[1] <= first_write, "no checkpoint, no trim"
         await recorder.assert_values()
         await recorder.assert_oplog()
         await recorder.assert_history()
@@ -187,7 +188,7 @@ async def test_data_larger_than_the_cache_is_read_back(nats_url: str, tmp_path: 
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, fresh=True) as cluster,
         # With so little memory every lookup reads the file again. On a busy machine a batch waits long for its turn.
-        bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=120)) as db,
+        cluster.client() as db,
     ):
         at_start = _peak_bytes(cluster, "n1")
         await db.put_many(dict.fromkeys(values, b"former"))

@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-import bus_kv
 from bus_kv.errors import BusKVError, Conflict, KeyspaceUnknown, MalformedRequest, ValueTooLarge, from_body
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on
@@ -43,7 +41,7 @@ async def db(
     groups_at = bounds if request.param == "four groups" else ()
     async with (
         cluster_on(nats_url, folder, nodes=3 if groups_at else 1, groups_at=groups_at, **NO_DETECTION) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
+        cluster.client() as db,
     ):
         for key in bounds if request.param == "four shards" else ():
             shard = shard_of(key.encode(), "default", from_public(await db.map()))
@@ -154,7 +152,7 @@ async def test_a_transaction_may_have_thousands_of_keys(nats_url: str, tmp_path:
     """Half of the keys are in each group, and each half is logged in several pieces."""
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups_at=["many/2000"], **NO_DETECTION) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
+        cluster.client() as db,
     ):
         await check_large_transactions(db, count=4000, repeats=100)
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-import bus_kv
 from bus_kv.errors import Conflict
 from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined, shown_client
 from bus_kv.protocol.shard_map import from_public
@@ -34,7 +33,7 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+    async with cluster.client() as db:
         yield db
 
 

@@ -15,9 +15,8 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, ShardUnavailable
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.watch import SEGMENTS_MAX, Cursor, Segment
-from tests.support.cluster import Cluster, assert_failure, cluster_on, unique, until
+from tests.support.cluster import PATIENT, Cluster, assert_failure, cluster_on, unique, until
 from tests.support.command import DEADLINE_S, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 
@@ -27,12 +26,7 @@ if TYPE_CHECKING:
 
     from bus_kv import Change, Client, Watch
 
-KNOBS = Knobs(client_timeout_s=DEADLINE_S)
 in_module = pytest.mark.asyncio(loop_scope="module")
-
-
-def connect(cluster: Cluster) -> Client:
-    return bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -45,7 +39,7 @@ async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def kv(shared: Cluster) -> AsyncIterator[Client]:
-    async with connect(shared) as db:
+    async with shared.client() as db:
         yield db
 
 
@@ -247,7 +241,7 @@ async def test_a_cancelled_iteration_loses_nothing(kv: Client):
 async def test_the_blocking_client_watches(shared: Cluster):
     def work() -> None:
         with bus_kv.DistributedKVDB() as db:
-            db.initialize(servers=shared.url, root=shared.root, knobs=KNOBS)
+            db.initialize(servers=shared.url, root=shared.root, knobs=PATIENT)
             db.put("blocking/0", "0")
             watch = db.watch("blocking/", values=True)
             assert next(watch).text == "0"
@@ -298,7 +292,7 @@ async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Cl
 
 @pytest.mark.slow
 async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path, cache_bytes=1) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path, cache_bytes=1) as cluster, cluster.client() as db:
         await db.put("large", b"v" * 700_000)
         await db.sql("SELECT count(*) FROM kv")  # flushes
         watch = db.watch(key="large", values=True)
@@ -309,9 +303,9 @@ async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: s
 
 @pytest.mark.slow
 async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path / "old") as old, connect(old) as db:
+    async with cluster_on(nats_url, tmp_path / "old") as old, old.client() as db:
         cursor = (await db.watch()).cursor
-    async with cluster_on(nats_url, tmp_path / "new") as new, connect(new) as db:
+    async with cluster_on(nats_url, tmp_path / "new") as new, new.client() as db:
         await db.put_many({"a": "1", "b": "2"})
         ran = await new.command("watch", "--since", str(cursor))
         assert (ran.code, "from another cluster" in ran.err) == (1, True)
@@ -321,7 +315,7 @@ async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: P
 
 @pytest.mark.slow
 async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path, oplog_keep_s=0.001) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path, oplog_keep_s=0.001) as cluster, cluster.client() as db:
         old = await db.watch()
         await db.put("deleted from the oplog", "1")
         [last] = await take(db.watch(since=old.cursor), 1)
@@ -351,7 +345,7 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
 async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         await cluster.admin("config", auto_failover=False)
-        async with connect(cluster) as db:
+        async with cluster.client() as db:
             watch = await db.watch()
             await (await db.put("kept", "1")).all()
             [kept] = await take(watch, 1)
@@ -379,7 +373,7 @@ async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(na
 
 @pytest.mark.slow
 async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: str, tmp_path: Path):
-    async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path) as cluster, cluster.client() as db:
         watch = await db.watch(timeout_s=0.1)
         await db.put("before", "1")
         await cluster.lose("n1")
@@ -402,7 +396,7 @@ async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves
     """As etcd's robustness tests do: record what each watcher is told, and compare it with the history."""
     keys = [f"{letter}/{i}" for letter in "agnt" for i in range(6)]
     knobs = {"watch_buffer_bytes": 50_000, "flush_interval_ms": 300, **FAST_DETECTION}
-    async with cluster_on(nats_url, tmp_path, nodes=4, groups_at=["m"], **knobs) as cluster, connect(cluster) as db:
+    async with cluster_on(nats_url, tmp_path, nodes=4, groups_at=["m"], **knobs) as cluster, cluster.client() as db:
         await db.put_many([(key, "first") for key in keys])
         is_writing, writes = True, 0
 

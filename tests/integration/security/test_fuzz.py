@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 import pytest
 
-import bus_kv
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode
 from tests.support.fuzz import Fuzzer
@@ -36,7 +35,7 @@ KEPT = {f"~kept/{i:03}": f"value {i}" for i in range(200)}
 async def test_damaged_messages_change_nothing(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         fuzzer = Fuzzer(SEED)
-        async with bus_kv.connect(nats_url, root=cluster.root) as db:
+        async with cluster.client() as db:
             await db.put_many([*KEPT.items()])
             await record(cluster, fuzzer, db)
             fuzzer.newest_epoch = (await cluster.shard())["epoch"]

@@ -13,12 +13,11 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import Forbidden, KeyspaceUnknown
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.clients import programs
-from tests.support.cluster import Bus, Cluster, flush, until
+from tests.support.cluster import PATIENT, Bus, Cluster, flush, until
 from tests.support.command import DEADLINE_S, run_module
 from tests.support.publisher import publisher
 from tests.support.replicas import FAST_DETECTION
@@ -79,7 +78,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
                 await cluster.admin("create_keyspace", keyspace="orders", group="g1")
                 [shard] = (await cluster.bus.ok("map.orders"))["shards"]
                 upper = (await cluster.admin("split", shard=shard["id"], at="m"))["new"]["id"]
-                async with bus_kv.connect(server.url, root=ROOT, **user("operator")) as db:
+                async with bus_kv.connect(server.url, root=ROOT, knobs=PATIENT, **user("operator")) as db:
                     await db.move_shard(upper, "g2")
                     await db.put("secret", "of default")
                 await cluster.wait_healthy()
@@ -89,7 +88,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
 
 
 def connected(cluster: Cluster, name: str) -> bus_kv.Client:
-    return bus_kv.connect(cluster.url, root=ROOT, knobs=Knobs(client_timeout_s=DEADLINE_S), **tenant(name))
+    return bus_kv.connect(cluster.url, root=ROOT, knobs=PATIENT, **tenant(name))
 
 
 @asynccontextmanager
@@ -334,7 +333,7 @@ async def test_a_reply_subject_gives_a_user_no_rights_of_a_node(cluster: Cluster
 async def test_a_user_follows_a_move_and_a_failover_without_events(cluster: Cluster) -> None:
     async with connected(cluster, "shop") as db:
         shard = (await db.put("counter", "0", **ORDERS)).shard
-        async with bus_kv.connect(cluster.url, root=ROOT, **user("operator")) as operator:
+        async with bus_kv.connect(cluster.url, root=ROOT, knobs=PATIENT, **user("operator")) as operator:
             await operator.move_shard(shard, "g2")
         assert (await db.incr("counter", **ORDERS)).value == 1
         primary = await cluster.primary(shard)

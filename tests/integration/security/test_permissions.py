@@ -15,7 +15,7 @@ import bus_kv
 from bus_kv.errors import Forbidden
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
-from tests.support.cluster import Bus, Cluster, flush, until
+from tests.support.cluster import PATIENT, Bus, Cluster, flush, until
 from tests.support.command import DEADLINE_S, run_module
 from tests.support.roles import ROOT, flags, url, user  # noqa: F401
 from tests.support.secure_nats import running
@@ -47,7 +47,7 @@ async def cluster(request: pytest.FixtureRequest, url: str, tmp_path: Path) -> A
 
 
 def connected(cluster: Cluster, role: str) -> AbstractAsyncContextManager[Client]:
-    return bus_kv.connect(cluster.url, root=ROOT, **user(role))
+    return bus_kv.connect(cluster.url, root=ROOT, knobs=PATIENT, **user(role))
 
 
 @pytest.mark.usefixtures("each_nats_release")

@@ -11,7 +11,7 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.runtime.nats_bus import CredentialsRefused
-from tests.support.cluster import until
+from tests.support.cluster import PATIENT, until
 from tests.support.command import run_module
 from tests.support.secure_nats import STARTS
 
@@ -36,7 +36,7 @@ async def test_nodes_client_and_command_line_reach_a_guarded_cluster(
 ) -> None:
     """The client may subscribe only to its inboxes. It learns of map changes from replies and logs no warning."""
     async with LocalCluster(tmp_path / "cluster", nodes=1, connection=secure.node):
-        async with bus_kv.connect(options=secure.client) as db:
+        async with bus_kv.connect(options=secure.client, knobs=PATIENT) as db:
             await db.put("apple", "fruit")
             assert (await db.get("apple")).text == "fruit"
             await db.admin("config", {"consistency": "one"})

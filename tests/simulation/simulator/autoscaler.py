@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import Halt
 from bus_kv.knobs import Knobs
 from coordinator.coordinator import CoordinatorMachine
 from tests.simulation.simulator.checkers import check_calls
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.describe import describe_map
 from tests.simulation.simulator.faults import Faults
-from tests.simulation.simulator.process import Process
 from tests.simulation.simulator.run import LIVENESS_NS, check_groups
 from tests.simulation.simulator.shape import Layout, Shape
 from tests.simulation.simulator.workload import Call, Workload
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, Violation, World
+
+if TYPE_CHECKING:
+    from bus_kv.core.machine import Halt
+    from tests.simulation.simulator.process import Process
 
 LEAST, MOST = 3, 6
 KNOBS = Knobs(
