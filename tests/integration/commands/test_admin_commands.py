@@ -9,6 +9,7 @@ import pytest_asyncio
 
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION, NODES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -239,7 +240,7 @@ async def test_a_group_with_too_few_members_is_shown(detecting: Cluster) -> None
 
 
 async def test_a_map_that_the_store_has_lost_is_restored_from_the_nodes(cluster: Cluster) -> None:
-    jetstream = cluster.bus.client.jetstream()
+    jetstream = cluster.bus.client.jetstream(timeout=DEADLINE_S)
     store = await jetstream.key_value(Subjects(cluster.root).bucket)
     old = (await store.get("map")).value
     assert old is not None

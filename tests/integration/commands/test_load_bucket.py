@@ -315,7 +315,7 @@ async def test_a_bucket_on_another_server_and_its_errors(cluster: Cluster, db: b
     }
     async with running(tmp_path, f"accounts: {json.dumps(accounts)}") as server:
         owner = await nats.connect(server.url, user="owner", password="p")
-        await (await owner.jetstream().create_key_value(bucket="b")).put("a", b"1")
+        await (await owner.jetstream(timeout=DEADLINE_S).create_key_value(bucket="b")).put("a", b"1")
         await owner.close()
 
         async def load(user: str, bucket: str = "b", *lines: str) -> tuple[int, str]:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S
 from tests.support.damage import LOG_DAMAGE, hide_replica
 from tests.support.slow import slow
 
@@ -27,7 +28,9 @@ async def write_keys(cluster: Cluster) -> list[int]:
 async def until_witnessed(cluster: Cluster, node: str, version: list[int]) -> None:
     async def is_stored() -> bool:
         bucket = f"bus_kv_{cluster.root}"
-        message = await cluster.bus.client.jetstream().get_last_msg(f"KV_{bucket}", f"$KV.{bucket}.ends")
+        message = await cluster.bus.client.jetstream(timeout=DEADLINE_S).get_last_msg(
+            f"KV_{bucket}", f"$KV.{bucket}.ends"
+        )
         return bool(json.loads(message.data or b"")["nodes"][node]["ends"]["g1"][1] >= version)
 
     await until(is_stored)

@@ -9,6 +9,7 @@ import pytest
 
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on
+from tests.support.command import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -16,13 +17,13 @@ FOREIGN = "the data directory belongs to another cluster"
 
 
 async def stored(cluster: Cluster) -> dict[str, Any]:
-    bucket = await cluster.bus.client.jetstream().key_value(Subjects(cluster.root).bucket)
+    bucket = await cluster.bus.client.jetstream(timeout=DEADLINE_S).key_value(Subjects(cluster.root).bucket)
     return dict(json.loads((await bucket.get("map")).value or b""))
 
 
 async def lose_store(cluster: Cluster) -> None:
     cluster.kill("c1")
-    await cluster.bus.client.jetstream().delete_key_value(Subjects(cluster.root).bucket)
+    await cluster.bus.client.jetstream(timeout=DEADLINE_S).delete_key_value(Subjects(cluster.root).bucket)
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from nats.js.kv import KeyValue
 
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
 
@@ -22,7 +23,7 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 async def store_of(cluster: Cluster) -> KeyValue:
-    return await cluster.bus.client.jetstream().key_value(Subjects(cluster.root).bucket)
+    return await cluster.bus.client.jetstream(timeout=DEADLINE_S).key_value(Subjects(cluster.root).bucket)
 
 
 async def until_version(cluster: Cluster, least: int) -> dict[str, Any]:
@@ -91,7 +92,7 @@ async def test_a_deleted_bucket_is_restored_from_the_nodes(cluster: Cluster, res
     before = await until_version(cluster, 1)
     if restarts:
         cluster.kill("c1")
-    await cluster.bus.client.jetstream().delete_key_value(Subjects(cluster.root).bucket)
+    await cluster.bus.client.jetstream(timeout=DEADLINE_S).delete_key_value(Subjects(cluster.root).bucket)
     if restarts:
         cluster.restart("c1")
     after = await until_version(cluster, before["map_version"] + 1)

@@ -31,6 +31,7 @@ from observability.catalogue import (
     prometheus_label,
 )
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S
 
 KINDS = {"sum": COUNTER, "gauge": GAUGE, "histogram": HISTOGRAM}
 
@@ -87,7 +88,7 @@ async def scrape(port: int) -> dict[tuple[str, str], set[frozenset[str]]]:
     """Scrape a process. Return the sets of label names by (metric name, kind)."""
 
     def read() -> str:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as reply:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=DEADLINE_S) as reply:
             text: str = reply.read().decode()
         return text
 

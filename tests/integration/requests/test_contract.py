@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.cluster import Bus, Cluster, assert_failure, cluster_on, decode, encode, unique, until
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.verbs import VERBS
 
@@ -538,7 +539,7 @@ async def test_replies_to_a_node_message_carry_the_index_of_their_request(bus: B
     subject = f"{cluster.root}.node.{shard['primary']}.request"
     await bus.client.publish(subject, encode({"requests": asked}, "json"), reply=reply)
     while len(replies) < len(asked):
-        result = decode((await inbox.next_msg(5)).data)
+        result = decode((await inbox.next_msg(DEADLINE_S)).data)
         replies |= dict(zip(result["places"], result["answers"], strict=True))
     await inbox.unsubscribe()
     assert replies[0]["results"][0]["found"] is False

@@ -33,7 +33,7 @@ async def ranged(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 async def _write_map(cluster: Cluster, *shards: tuple[str, str, bytes, bytes]) -> None:
     """Store a first map with these shards, each in a group that the coordinator must open."""
     heard = await _incarnations(cluster, 2)
-    jetstream = cluster.bus.client.jetstream()
+    jetstream = cluster.bus.client.jetstream(timeout=DEADLINE_S)
     config = nats.js.api.KeyValueConfig(bucket=f"bus_kv_{cluster.root}")
     groups = [
         a_group(f"g{i}", epoch=i, members=members_of(node, heard[node]), state=GroupState.RECOVERING, factor=1)

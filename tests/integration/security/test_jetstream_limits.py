@@ -15,7 +15,7 @@ from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.support.cluster import Bus, Cluster, cluster_on, until
-from tests.support.command import run_module
+from tests.support.command import DEADLINE_S, run_module
 from tests.support.roles import ROOT, flags, user
 from tests.support.secure_nats import running
 
@@ -88,7 +88,7 @@ async def test_a_full_account_is_reported(tmp_path: Path) -> None:
         version = cluster.bus.client.connected_server_version
         if (version.major, version.minor) < (2, 10):
             pytest.skip("nats-server 2.9 still accepts the coordinator's writes in a full account")
-        jetstream = cluster.bus.client.jetstream()
+        jetstream = cluster.bus.client.jetstream(timeout=DEADLINE_S)
         await jetstream.add_stream(name="other", subjects=["other"])
         for size in (100_000, 1000, 1):
             with pytest.raises(APIError):  # noqa: PT012

@@ -27,6 +27,7 @@ from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from tests.support.active_coordinator import MAP, Coordinator, halts
 from tests.support.cluster import cluster_on
+from tests.support.command import DEADLINE_S
 from tests.support.maps import a_group, a_map, a_node
 from tests.support.releases import find_release
 
@@ -206,7 +207,7 @@ async def test_processes_end_before_they_join_a_cluster_of_a_newer_format(nats_u
         assert f"the cluster writes format {FORMAT}" in status.text
         assert "nothing to finish" in (await cluster.command("upgrade", "finish")).text
         assert (await cluster.command("--version")).text.split()[1] in status.text
-        bucket = await cluster.bus.client.jetstream().key_value(Subjects(cluster.root).bucket)
+        bucket = await cluster.bus.client.jetstream(timeout=DEADLINE_S).key_value(Subjects(cluster.root).bucket)
         await bucket.put("map", json.dumps(FUTURE).encode())
         cluster.start_node("n2")
         cluster.start_coordinator("c2")
