@@ -52,9 +52,9 @@ clients:  ## build the clients for Node.js and Go, their examples and their test
 demo: runtime  ## run a self-checking demo on real data
 	@exec $(BIN)/bus-kv demo $(ARGS)
 
-# Integration tests spend half of their time waiting, so it takes five workers to keep two cores busy.
+# A test runs a cluster of several processes, so three workers keep two cores busy. More only starve the clusters.
 # .tools/bin has the optional programs that .ci/with-tools has installed.
-PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses=5
+PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses=3
 
 test: setup clients .venv/collected  ## prove every feature once, in five minutes on two cores
 	@exec $(PYTEST) -m 'not slow' $(ARGS)

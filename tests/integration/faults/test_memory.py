@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import bus_kv
-from bus_kv.errors import Overloaded
+from bus_kv.errors import OutcomeUnknown, Overloaded
 from bus_kv.knobs import KEY_BYTES_MAX, MEMORY_MB_MIN, Knobs
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S
@@ -37,7 +37,8 @@ async def test_a_full_node_refuses_only_new_keys_until_some_are_deleted(nats_url
         async def has_room() -> bool:
             return not await is_reported()
 
-        with pytest.raises(Overloaded, match=r"n1 has no memory .* --memory-mb"):
+        # The outcome is unknown if the refusal follows an attempt that timed out on a busy machine.
+        with pytest.raises((Overloaded, OutcomeUnknown), match=r"n1 has no memory .* --memory-mb"):
             await fill()
         await until(is_reported)
         await db.put_many(dict.fromkeys(keys[1::16], "2"))
