@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,13 +14,16 @@ from nodes.status import reports
 from nodes.status.heartbeats import heartbeat_of
 from nodes.status.readiness import amnesia_trouble
 from nodes.storage.log import NodeLog
+from nodes.storage.space import DiskSpace, SpaceMeter
 from nodes.storage.state.store import StateStore
 from observability import catalogue as c
 from observability.catalogue import Reading
 from observability.metrics import common, requests, resident_bytes
 
 
-def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateStore) -> Iterator[Reading]:
+def readings(
+    machine: NodeMachine, driver: Driver, log: NodeLog, state: StateStore, meter: SpaceMeter
+) -> Iterator[Reading]:
     yield from common(driver, machine.dropped)
     yield from requests(machine.endpoints)
     for attributes, durations in machine.operations.items():
@@ -46,8 +48,8 @@ def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateSto
     yield c.DISK_STALLED, int(bool(machine.trouble)), ()
     yield c.DISK_FAULTY, int(bool(machine.disk_fault)), ()
     yield c.AMNESIA, int(bool(amnesia_trouble(heartbeat_of(machine, replicas), machine.map))), ()
-    disk = os.statvfs(log.path.parent)
-    yield c.DISK_FREE, disk.f_bavail * disk.f_frsize, ()
+    if space := meter.latest:
+        yield c.DISK_FREE, space.free_bytes, ()
 
 
 def _replica(replica: Replica) -> Iterator[Reading]:
@@ -61,27 +63,16 @@ def _replica(replica: Replica) -> Iterator[Reading]:
         yield c.LAG, lag, (group, node)
 
 
-def usage(data: Path) -> dict[str, float]:
-    """Return the CPU time of all threads, the resident memory, and the size of the file system with `data`."""
-    try:
-        disk = shutil.disk_usage(data)
-    except OSError:
-        return {}  # the disk's failure is reported by the writes
+def usage(space: DiskSpace | None) -> dict[str, float]:
+    """Return the CPU time of all threads, the resident memory, and the size of the file system with the data."""
+    if space is None:
+        return {}
     return {
         "cpu_s": round(time.process_time(), 3),
         "memory_bytes": resident_bytes(),
-        "disk_used_bytes": disk.used,
-        "disk_free_bytes": disk.free,
+        "disk_used_bytes": space.used_bytes,
+        "disk_free_bytes": space.free_bytes,
     }
-
-
-def disk_fraction(data: Path, reusable_bytes: int) -> float:
-    """Return `Heartbeat.disk`. A file keeps its size after data has left, so its `reusable_bytes` count as free."""
-    try:
-        own = sum([file.stat().st_size for file in data.iterdir()])
-        return round(max(own - reusable_bytes, 0) / (own + shutil.disk_usage(data).free or 1), 3)
-    except OSError:
-        return 0  # a file has just been deleted, or the writes will report the disk's failure
 
 
 SAMPLE_S = 1.0

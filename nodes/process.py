@@ -38,9 +38,10 @@ from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
 from nodes.groups.hand_over import lacks_part
 from nodes.kv.store import Recovered
-from nodes.metrics import CpuMeter, disk_fraction, readings, usage
+from nodes.metrics import CpuMeter, readings, usage
 from nodes.node import NodeMachine
 from nodes.storage.log import DiskError, NodeLog
+from nodes.storage.space import SpaceMeter
 from nodes.storage.state.file import STATE_NAME, set_aside
 from nodes.storage.state.store import StateStore
 from observability.metrics import exported
@@ -72,14 +73,16 @@ async def serve_node(options: NodeOptions, stop: asyncio.Event) -> int:
             stack.push_async_callback(asyncio.to_thread, node_log.close)
             state = _open_state(options, node_log)
             stack.push_async_callback(asyncio.to_thread, state.close)
-            return await NodeProcess(options, node_log, state).run(stop)
+            space = SpaceMeter(options.data, lambda: state.reusable_bytes)
+            stack.callback(space.close)
+            return await NodeProcess(options, node_log, state, space).run(stop)
         except DiskError as error:
             raise ProcessError(str(error)) from None
 
 
 class NodeProcess:
-    def __init__(self, options: NodeOptions, node_log: NodeLog, state: StateStore) -> None:
-        self._options, self._log, self._state = options, node_log, state
+    def __init__(self, options: NodeOptions, node_log: NodeLog, state: StateStore, space: SpaceMeter) -> None:
+        self._options, self._log, self._state, self._space = options, node_log, state, space
         self._subjects = Subjects(options.connection.root)
         self._clock = Clock()
         self._bus = NatsBus(options.connection, self._on_reconnected, awaits_requests=True)
@@ -103,7 +106,7 @@ class NodeProcess:
             self._build(store, span_exporter(source))
             if refusal := self._machine.why_foreign(stored_map(document, self._machine.map)):
                 raise ProcessError(refusal)
-            read = partial(readings, self._machine, self._driver, self._log, self._state)
+            read = partial(readings, self._machine, self._driver, self._log, self._state, self._space)
             probe = partial(self._why_not_ready, stop)
             async with exported(source, read, self._options.metrics_port, probe):
                 await self._listen()
@@ -132,8 +135,8 @@ class NodeProcess:
             weight=options.weight,
             clock=system_ms,
             cpu=CpuMeter().read,
-            disk=lambda: disk_fraction(options.data, self._state.reusable_bytes),
-            usage=lambda: {**usage(options.data), "nats": self._bus.peer()},
+            disk=lambda: self._space.latest.fraction if self._space.latest else 0,
+            usage=lambda: {**usage(self._space.latest), "nats": self._bus.peer()},
             machines=partial(self._bus.machines, options.machine),
             server=lambda: self._bus.server_name,
             forbidden=lambda: self._bus.forbidden() or self._requests.forbidden(),

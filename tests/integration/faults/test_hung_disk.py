@@ -1,12 +1,13 @@
 """A disk that hangs, is slow or cannot be read. The simulator has the timing, and the case of all disks."""
 
+import asyncio
 import secrets
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.faultfs import faulty_disk
+from tests.support.faultfs import ALL_IO, faulty_disk
 from tests.support.slow import slow
 
 
@@ -37,6 +38,26 @@ async def test_writes_go_on_beside_a_slow_primary(nats_url: str, tmp_path: Path,
             await cluster.until_ok("put", key="pear", value="fruit", consistency="all", or_code="CONSISTENCY_NOT_MET")
             await cluster.until_logged("n1", "disk is fast again")
             assert (await cluster.until_ok("node.n1.verb.get", key="apple"))["value"] == "fruit"
+
+
+@pytest.mark.slow
+async def test_a_node_names_its_disk_although_nobody_can_list_its_directory(nats_url: str, tmp_path: Path) -> None:
+    """The kernel locks a directory while it changes. DuckDB changes it at each checkpoint."""
+    with faulty_disk(tmp_path / "data" / "n1") as disk:
+
+        async def is_locked() -> bool:
+            return disk.held() > 0
+
+        async with cluster_on(nats_url, tmp_path, nodes=1, disk_slow_ms=400) as cluster:
+            disk.hang(["directory"])
+            change = asyncio.create_task(asyncio.to_thread((disk.path / "new").mkdir))
+            try:
+                await until(is_locked)
+                disk.hang(ALL_IO)
+                await until_named(cluster, "has a disk that hangs or is slow")
+            finally:
+                disk.mend()
+                await change
 
 
 @pytest.mark.slow
