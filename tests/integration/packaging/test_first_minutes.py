@@ -56,7 +56,7 @@ def test_writes(kv):
 @pytest.mark.anyio
 async def test_shares_the_cluster_but_not_the_data(kv):
     assert kv.cluster.pids == seen[0]
-    async with bus_kv.connect(kv.url, knobs=PATIENT) as db:
+    async with bus_kv.connect(kv.url) as db:
         assert [*(await db.map()).keyspaces] == ["default"]
         assert [entry async for entry in db.scan()] == []
         await db.put("pear", "fruit")
