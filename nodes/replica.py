@@ -92,12 +92,12 @@ class Replica:
         """Adopt new limits."""
         self.store.sizes, self.log.entry_bytes_max = sizes, sizes.entry
 
-    def find_full_node(self, peers: Mapping[str, Heartbeat]) -> str:
-        """Return a member or a learner whose memory the group's keys exceed, or "".
+    def find_full_node(self, peers: Mapping[str, Heartbeat], more_bytes: int = 0) -> str:
+        """Return a member or a learner whose memory the group's keys and `more_bytes` exceed, or "".
 
         The keys are counted here and not there, because a backup may lag. One that is down has to be able to return.
         """
-        group, key_memory = self.log.group, self.store.table.key_memory
+        group, key_memory = self.log.group, self.store.table.key_memory + more_bytes
         for node in [member.node for member in (*group.members, *group.learners)]:
             report = self if node == self._own.node else (beat := peers.get(node)) and beat.report(self.id)
             if report and report.key_memory_max is not None and key_memory > report.key_memory_max:
@@ -551,7 +551,12 @@ class Replicas(dict[str, Replica]):
     def share_limits(self) -> None:
         """Divide the node's limits among the replicas. The caches get the memory that the indexes leave."""
         budget, tables = self._budget, [replica.store.table for replica in self.values()]
-        index_bytes = sum([table.index().bytes for table in tables])  # `index` also adds the newest keys
+        # An index takes many keys at once more cheaply. So it gets the newest ones early only near a limit.
+        uncounted = sum([table.uncounted_key_memory for table in tables])
+        for replica in self.values():
+            if replica.find_full_node(self._peers, uncounted):
+                replica.store.table.index()
+        index_bytes = sum([table.index_bytes for table in tables])
         key_memory = sum([table.key_memory for table in tables])
         self.is_full = key_memory > budget.key_memory
         is_complete = not any([table.unindexed for table in tables])

@@ -22,7 +22,7 @@ from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
 from nodes.kv.index import Head, Index
-from nodes.memory import key_memory
+from nodes.memory import LARGE_BYTES, key_memory
 
 Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
 """A record, with or without its value."""
@@ -95,9 +95,19 @@ class Table:
         return self._hot_bytes + self._cache.bytes
 
     @property
+    def index_bytes(self) -> int:
+        return self._index.bytes
+
+    @property
     def key_memory(self) -> int:
         """The bytes that the keys take in the index and in DuckDB, including what imported keys will take."""
         return self._index.key_memory + self._expected_bytes
+
+    @property
+    def uncounted_key_memory(self) -> int:
+        """An upper estimate of what the newest keys will add to `key_memory` at the next call of `index`."""
+        keys, token_bytes = len(self._urgent), sum(map(len, self._urgent))
+        return key_memory(keys, token_bytes, extra=token_bytes) + LARGE_BYTES * keys
 
     @property
     def sizes(self) -> tuple[int, int]:
