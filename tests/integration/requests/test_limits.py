@@ -255,6 +255,13 @@ async def test_a_short_history_is_a_gap_only_in_its_keyspace(
     assert (await kv.get("a", keyspace=short)).value == b"x" * 5000
     assert len([past async for past in kv.history("a", keyspace=other)]) == 2
     assert (await anext(aiter(watches[other]))).value == b"secret"
+
+    async def is_a_gap_on(node: str) -> bool:
+        reply = await shared.bus.final(f"node.{node}.verb.changes", keyspace=short, cursor=watches[short].cursor)
+        return reply.code == CursorTooOld.code
+
+    for node in ("n1", "n2", "n3"):  # each applies retention by itself, and the backup may read from any
+        await until(partial(is_a_gap_on, node))
     ran = await shared.command(*backup)
     assert ran.code == 0, ran.err
     assert [f"keyspace {space} begins again" in ran.err for space in (short, other)] == [True, False], ran.err
