@@ -634,8 +634,9 @@ class Client(ClientBase):
         The lock keeps itself alive. If its holder dies, it is free after `ttl_ms` (at least 100). It survives a
         failover of half that time. It is not reentrant. Its keys begin with `_lock/`, and are written at QUORUM.
 
-        Raises LockTimeout instead of waiting longer than `timeout_s` seconds; 0 only tries. A request that is under
-        way is awaited, and an outage at that time raises its own error. With None, it waits out any outage.
+        Raises LockTimeout instead of waiting longer than `timeout_s` seconds for another holder, and ShardUnavailable
+        if the cluster does not answer by then. Each request gets at least a second, so a short timeout gets a free
+        lock. 0 only tries, with the client's timeout for each request. With None, it waits out any outage.
         """
         return Lock(self, name, ttl_ms, timeout_s, keyspace)
 

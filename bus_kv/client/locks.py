@@ -20,7 +20,7 @@ from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, check_
 from bus_kv.client.results import Count, Entry, Receipt
 from bus_kv.client.watch import Watch
 from bus_kv.coordination.keeper import SESSION_BEAT, TTL_MS_MIN, Keeper
-from bus_kv.coordination.lock import Contender, Grant, LockKeys
+from bus_kv.coordination.lock import PAUSE_MS, Contender, Grant, LockKeys
 from bus_kv.coordination.port import Write, batch_of
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
@@ -32,6 +32,7 @@ from bus_kv.errors import (
     OutcomeUnknown,
     PreconditionFailed,
     SessionLost,
+    ShardUnavailable,
 )
 from bus_kv.knobs import SECOND_NS, TTL_MS_MAX
 from bus_kv.protocol import batch as b
@@ -44,6 +45,8 @@ SESSION_KEYS_MAX = 1000
 """A beat is one batch per group, and each put sends one."""
 RELEASE_S = 2.0
 """How long a caller waits for the deletion of its keys. The deletion goes on after that."""
+REPLY_S = 1.0
+"""The least time that a lock with a timeout waits for each reply. So a short timeout still gets a free lock."""
 SLEEP_S_MAX = 1.0
 """The event loop's clock stops while the machine is suspended, so a longer sleep could miss a deadline by more."""
 _CLOSED = "the client was closed: open another one"
@@ -99,6 +102,7 @@ class Tenures:
 class _ClientPort:
     db: KeyClient
     keyspace: str
+    on_request: Callable[[], None] = lambda: None
 
     def now_ns(self) -> int:
         return uptime_ns()
@@ -110,18 +114,22 @@ class _ClientPort:
         self.db.tenures.spawn(work)
 
     async def get(self, key: bytes) -> Entry:
+        self.on_request()
         return await self.db.get(key, consistency="quorum", keyspace=self.keyspace)
 
-    async def incr(self, key: bytes, ttl_ms: int) -> int:
-        return (await self.db.incr(key, ttl_ms=ttl_ms, consistency="quorum", keyspace=self.keyspace)).value
+    async def incr(self, key: bytes, ttl_ms: int) -> Count:
+        self.on_request()
+        return await self.db.incr(key, ttl_ms=ttl_ms, consistency="quorum", keyspace=self.keyspace)
 
     async def write(self, writes: Sequence[Write]) -> Sequence[Receipt | BusKVError]:
+        self.on_request()
         try:
             return await self.db._write_together(batch_of(writes), self.keyspace)
         except BusKVError as error:
             return [error] * len(writes)
 
     async def call(self, verb: str, fields: dict[str, object]) -> object:
+        self.on_request()
         return await self.db.call(verb, fields | given(keyspace=self.keyspace, consistency="quorum"))
 
 
@@ -147,6 +155,7 @@ class Tenure:
 
     async def _take(self) -> None:
         """Get the keys."""
+        await self._db._known_map()  # raises if no cluster answers
 
     async def _delete(self) -> None:
         raise NotImplementedError
@@ -163,13 +172,13 @@ class Tenure:
             await self._begun
             self._has_begun = True
             self.check()  # the event loop may have been blocked since
-        except BaseException:
-            await self._end()
+        except BaseException as error:
+            # The caller's time is up, and in an outage the deletion takes long.
+            await self._end(0 if isinstance(error, ShardUnavailable) else REPLY_S)
             raise
 
     async def _own(self) -> None:
         try:
-            await self._db._known_map()  # raises if no cluster answers
             await self._take()
             if not self._begun.done():
                 self._begun.set_result(None)
@@ -185,14 +194,14 @@ class Tenure:
         if not self._begun.done():
             self._begun.set_exception(error)
 
-    async def _end(self) -> None:
+    async def _end(self, wait_s: float = RELEASE_S) -> None:
         """Delete the keys. If another task runs the block, cancel that, and let its end delete them."""
         self._keeper.end("it was given up")
         if self._block in (None, asyncio.current_task()):
             self._block, self._is_given_up = None, True
             self._stop_owner()
         if self._owner is not None:
-            await asyncio.wait([self._owner], timeout=RELEASE_S)
+            await asyncio.wait([self._owner], timeout=wait_s)
 
     def _stop_owner(self) -> None:
         if self._owner and self in self._db.tenures.open:  # a second cancellation would interrupt the deletion
@@ -277,7 +286,7 @@ class Lock(Tenure):
 
     @property
     def token(self) -> int:
-        """A number that is greater than that of every earlier holder of the lock; 0 until it is acquired."""
+        """A number of up to 53 bits, greater than that of every earlier holder of the lock; 0 until it is acquired."""
         return self._contender.token
 
     @property
@@ -302,7 +311,25 @@ class Lock(Tenure):
         await self._end()
 
     async def _take(self) -> None:
-        await self._contender.acquire(uptime_ns() + self._timeout_ns)
+        deadline_ns, task, limit = uptime_ns() + self._timeout_ns, asyncio.current_task(), asyncio.timeout(None)
+
+        def limit_request() -> None:
+            if 0 < self._timeout_ns < NEVER_NS and asyncio.current_task() is task and not limit.expired():
+                left_s = (deadline_ns - uptime_ns()) / SECOND_NS
+                limit.reschedule(asyncio.get_running_loop().time() + max(left_s, REPLY_S))
+
+        self._port.on_request = limit_request
+        try:
+            async with limit:
+                limit_request()
+                await super()._take()
+                await self._contender.acquire(deadline_ns)
+        except TimeoutError:
+            if not limit.expired() or self._contender.is_blocked:
+                raise self._contender.timeout() from None
+            raise ShardUnavailable(f"the cluster has not answered in time for {self._what}; try again") from None
+        finally:
+            self._port.on_request = lambda: None
 
     async def _delete(self) -> None:
         await self._contender.leave()
@@ -359,13 +386,17 @@ class Election:
         """Yield the leader, and then each later one. None means that nobody leads. It waits out any outage."""
         known: Leader | bool | None = False
         while True:
-            with suppress(CursorTooOld):  # begin again with the present leader
+            try:
                 watch = await self._db.watch(key=self._key, values=True, keyspace=self._keyspace, timeout_s=None)
                 change = watch.take()
                 while True:
                     if (leader := _leader(change.value if change else None)) != known:
                         yield (known := leader)
                     change = await anext(watch)
+            except BusKVError as error:
+                if not (error.retriable or isinstance(error, CursorTooOld)):
+                    raise
+                await asyncio.sleep(PAUSE_MS / 1000)  # and begin again with the present leader
 
 
 class KeySession(Tenure, Generic[Stored]):

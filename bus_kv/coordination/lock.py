@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from bus_kv.coordination.keeper import LOCK_BEAT, Keeper
-from bus_kv.coordination.port import Port, Write
-from bus_kv.errors import BusKVError, Conflict, CursorTooOld, LockTimeout, PreconditionFailed
+from bus_kv.coordination.port import Counted, Port, Write
+from bus_kv.errors import BusKVError, Conflict, CursorTooOld, LockTimeout, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Version
@@ -19,6 +19,13 @@ from bus_kv.protocol.messages.watch import ChangesReply
 from bus_kv.protocol.replies import ScanReply
 from bus_kv.protocol.requests import Body, given
 
+PREFIX = b"_lock/"
+COUNTER = PREFIX + b"counter"
+"""The source of the tickets and tokens of all names."""
+PAUSED = PREFIX + b"paused"
+"""Exists while a restore copies the holder keys (L8)."""
+NUMBERS_PER_EPOCH = 1_000_000
+"""With the highest epoch, a token is still exact in JavaScript."""
 PLACE_TTL_MS_MAX = 5000
 """The longest time for which a dead waiter delays the others."""
 PAUSE_MS = 50
@@ -29,14 +36,14 @@ ROUNDS_MIN = 5
 
 class LockKeys(NamedTuple):
     holder: bytes
-    token: bytes
-    ticket: bytes
     queue: bytes
+    old_token: bytes
+    """The last token, if a client of release 0.3.0 has used the name."""
 
     @classmethod
     def of(cls, name: str) -> LockKeys:
-        prefix = f"_lock/{name.replace('%', '%25').replace('/', '%2F')}/".encode()
-        return cls(prefix + b"holder", prefix + b"token", prefix + b"ticket", prefix + b"queue/")
+        prefix = PREFIX + name.replace("%", "%25").replace("/", "%2F").encode() + b"/"
+        return cls(prefix + b"holder", prefix + b"queue/", prefix + b"token")
 
 
 class Grant(NamedTuple):
@@ -51,11 +58,17 @@ class Grant(NamedTuple):
 
     @classmethod
     def decode(cls, stored: bytes | None) -> Grant | None:
-        """Return None for an absent key, and for one that no lock has written."""
+        """Return None for an absent key, for a claim without a token, and for a value that no lock has written."""
         match (stored or b"").split(b" ", 2):
             case [token, id, value] if _is_number(token):
                 return cls(int(token), id, value)
         return None
+
+
+def number_of(count: Counted) -> int:
+    """Return the ticket or token of an increment of COUNTER. Only lost writes lower the count, and they skip epochs."""
+    assert count.version is not None
+    return count.version[0] * NUMBERS_PER_EPOCH + count.value
 
 
 class Contender:
@@ -73,6 +86,8 @@ class Contender:
         self._queued: Keeper | None = None
         """Keeps the place. None unless the place may exist."""
         self._has_claimed = False
+        self.is_blocked = False
+        """Whether the newest look has found someone else who holds the lock, or is ahead in the queue."""
 
     async def acquire(self, deadline_ns: int) -> None:
         """Return when the lock is held. Raises LockTimeout instead of waiting past the deadline, or a BusKVError."""
@@ -88,21 +103,22 @@ class Contender:
                 await self._port.sleep(PAUSE_MS * MILLISECOND_NS)
             late_rounds += self._port.now_ns() >= deadline_ns
             if late_rounds == ROUNDS_MIN:
-                raise self._timeout()
+                raise self.timeout()
 
     async def _round(self, deadline_ns: int) -> bool:
         """Look at the keys, and take the one step that they call for. Return whether the lock is held."""
         holder = await self._port.get(self.keys.holder)
-        grant = Grant.decode(holder.value)
-        if holder.version and grant and grant.id == self._id:
-            return await self._confirm(grant, holder.version)
+        self.is_blocked = holder.version is not None and not self._is_own(holder.value)
+        if holder.version and not self.is_blocked:
+            return await self._confirm(holder.version)
         if holder.version and self._port.now_ns() >= deadline_ns:
-            raise self._timeout()
+            raise self.timeout()
         if self._queued is None or self._queued.why_ended():
             await self._enqueue()
             if self._has_claimed:
                 return False  # a claim may have committed since the look, but none can from now on
         if blocker := await self._place_ahead() or (holder.version and self.keys.holder):
+            self.is_blocked = True
             await self._wait_until_gone(blocker, deadline_ns)
         else:
             await self._claim()
@@ -111,7 +127,7 @@ class Contender:
     async def _enqueue(self) -> None:
         """Take a place. A waiter keeps its ticket, so it loses no more than the turns that it was away for (L5)."""
         if not self._place:
-            ticket = await self._port.incr(self.keys.ticket, TTL_MS_MAX)
+            ticket = number_of(await self._port.incr(COUNTER, TTL_MS_MAX))
             self._place = b"%b%020d-%b" % (self.keys.queue, ticket, self._id)
         self._queued = queued = Keeper(self._port, self._place_ttl_ms, LOCK_BEAT)
         (outcome,) = await queued.put({self._place: b""}, b.LEFT_OUT)
@@ -138,25 +154,19 @@ class Contender:
             if reply.current and not exists:
                 return
             if (left_ns := deadline_ns - self._port.now_ns()) <= 0:
-                raise self._timeout()
+                raise self.timeout()
             fields |= given(cursor=reply.cursor)
             wait_ms = min(-(-left_ns // MILLISECOND_NS), self._place_ttl_ms)
 
     async def _claim(self) -> None:
         """Try to become the holder. The next look tells the outcome, even if the reply is lost."""
         assert self._queued is not None
-        last = await self._port.get(self.keys.token)
-        if last.value is not None and not _is_number(last.value):
-            raise PreconditionFailed(f"{self.keys.token.decode()} is not a number: put the last token there")
-        grant = Grant(int(last.value or 0) + 1, self._id, self._value)
         reads = [
             Body(key=self.keys.holder, version=None),
-            Body(key=self.keys.token, version=last.version),
             Body(key=self._place, version=self._queued.versions[self._place]),
         ]
         operations = [
-            Body(op="put", key=self.keys.holder, value=grant.encode(), ttl_ms=self._ttl_ms),
-            Body(op="put", key=self.keys.token, value=b"%d" % grant.token, ttl_ms=TTL_MS_MAX),
+            Body(op="put", key=self.keys.holder, value=b"- %b " % self._id, ttl_ms=self._ttl_ms),
             Body(op="delete", key=self._place),
         ]
         self._has_claimed = True
@@ -169,20 +179,38 @@ class Contender:
             if self._queued is not None:
                 self._queued.end("it may have expired, or the claim may have deleted it")
 
-    async def _confirm(self, grant: Grant, version: Version) -> bool:
-        """Refresh the holder key, which may be old by now. The holder's time counts from this request (L3)."""
+    async def _confirm(self, claimed: Version) -> bool:
+        """Draw a token, and write it to the holder key. If that is unchanged, nobody has held the lock between (L1)."""
         await self._dequeue()
-        sent_ns = self._port.now_ns()
-        (outcome,) = await self._port.write([Write(b.REFRESH, self.keys.holder, None, version, self._ttl_ms)])
-        if isinstance(outcome, BusKVError):
-            if isinstance(outcome, PreconditionFailed) and "format" not in outcome.detail:
+        if (await self._port.get(PAUSED)).version:
+            raise ShardUnavailable("a restore is replacing the keyspace of the lock; try again in a moment")
+        old = await self._port.get(self.keys.old_token)
+        token = number_of(await self._port.incr(COUNTER, TTL_MS_MAX))
+        if old.value is not None:
+            if not _is_number(old.value):
+                raise PreconditionFailed(f"{self.keys.old_token.decode()} is not a number: put the last token there")
+            token = max(token, int(old.value) + 1)
+            if not await self._write_if(Write(b.PUT, self.keys.old_token, b"%d" % token, old.version, TTL_MS_MAX)):
                 return False
-            raise outcome
-        if self._port.now_ns() - sent_ns > self._ttl_ms * MILLISECOND_NS // 2:
-            return False  # the caller would begin with little time left
-        self.token, self._version = grant.token, version
+        sent_ns, grant = self._port.now_ns(), Grant(token, self._id, self._value)  # the time counts from here (L3)
+        version = await self._write_if(Write(b.PUT, self.keys.holder, grant.encode(), claimed, self._ttl_ms))
+        if not version or self._port.now_ns() - sent_ns > self._ttl_ms * MILLISECOND_NS // 2:
+            return False  # the claim has expired, or the caller would begin with little time left
+        self.token, self._version = token, version
         self.holding.adopt(self.keys.holder, version, sent_ns)
         return True
+
+    async def _write_if(self, write: Write) -> Version | None:
+        """Return the version of a write, or None if its condition does not hold."""
+        (outcome,) = await self._port.write([write])
+        if isinstance(outcome, PreconditionFailed):
+            return None
+        if isinstance(outcome, BusKVError):
+            raise outcome
+        return outcome.version
+
+    def _is_own(self, holder: bytes | None) -> bool:
+        return (holder or b"").split(b" ", 2)[1:2] == [self._id]
 
     async def _dequeue(self) -> None:
         if self._queued is not None:
@@ -204,17 +232,21 @@ class Contender:
     async def leave(self) -> None:
         """Release the lock, or leave the queue (L4). A key that this fails to delete expires."""
         self.holding.end("it was released")
-        if self.holding.versions:
-            await self.holding.delete([self.keys.holder])
-            return
         await self._dequeue()  # a claim requires the place, so none commits after this
+        version = self.holding.versions.pop(self.keys.holder, None)
         with suppress(BusKVError):
-            if self._has_claimed:
+            while self._has_claimed:
+                if version and await self._write_if(Write(b.DELETE, self.keys.holder, None, version)):
+                    return
+                # A write without a reply, or a restore, may have given the key a version that is not known here.
                 holder = await self._port.get(self.keys.holder)
-                if (grant := Grant.decode(holder.value)) and grant.id == self._id:
-                    await self._port.write([Write(b.DELETE, self.keys.holder, None, holder.version)])
+                if not self._is_own(holder.value):
+                    return
+                version = holder.version
+                while (await self._port.get(PAUSED)).version:  # the restore's copy is the one to delete
+                    await self._port.sleep(PAUSE_MS * MILLISECOND_NS)
 
-    def _timeout(self) -> LockTimeout:
+    def timeout(self) -> LockTimeout:
         return LockTimeout(f"the lock {self._name!r} is held or awaited by someone else; try again later")
 
 

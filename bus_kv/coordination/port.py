@@ -36,6 +36,13 @@ class Valued(Versioned, Protocol):
     def value(self) -> bytes | None: ...
 
 
+class Counted(Versioned, Protocol):
+    """A `Count`."""
+
+    @property
+    def value(self) -> int: ...
+
+
 class Port(Protocol):
     """One keyspace at QUORUM, and a clock. A request is retried as by the client, and may raise a BusKVError."""
 
@@ -50,7 +57,7 @@ class Port(Protocol):
 
     async def get(self, key: bytes) -> Valued: ...
 
-    async def incr(self, key: bytes, ttl_ms: int) -> int: ...
+    async def incr(self, key: bytes, ttl_ms: int) -> Counted: ...
 
     async def write(self, writes: Sequence[Write]) -> Sequence[Versioned | BusKVError]:
         """Send the writes of each group as one batch. Return a failure instead of raising it."""

@@ -17,6 +17,8 @@ from bus_kv.protocol.shard_map import STAGED_PREFIX
 KEYSPACE_CHARS_MAX = 56
 SHARDS_MAX = 10_000
 """Upper bound of the initial shards of a hash keyspace."""
+EPOCHS_AFTER_LOSS = 10_000
+"""Epochs that a forced recovery or a restore skips, so that the tokens of locks pass the lost ones (L1)."""
 ABOVE_EPOCH_MAX = 2_000_000_000
 """Keyspace numbers come from `last_epoch` too. This leaves over a hundred million of them."""
 

@@ -16,10 +16,13 @@ import (
 )
 
 const (
-	foreverMs   = int64(3_162_240_000_000)
-	placeTTLMax = 5 * time.Second
-	leaveTime   = 2 * time.Second
-	tryRounds   = 5 // a free lock takes two
+	counterKey      = "_lock/counter"
+	pausedKey       = "_lock/paused"
+	numbersPerEpoch = 1_000_000
+	foreverMs       = int64(3_162_240_000_000)
+	placeTTLMax     = 5 * time.Second
+	pauseTime       = 50 * time.Millisecond
+	tryRounds       = 5 // a free lock takes two
 )
 
 // ErrLocked and ErrLockLost match, with errors.Is, the errors with the codes LOCK_TIMEOUT and LOCK_LOST.
@@ -30,8 +33,9 @@ var (
 
 // Lock is a held lock. It keeps itself alive until Unlock, and is safe for concurrent use.
 type Lock struct {
-	keeper *keeper
-	token  uint64
+	keeper    *keeper
+	token     uint64
+	contender *contender
 }
 
 // Lock waits for a lock, in order of arrival, until ctx ends. The end of ctx does not end the
@@ -69,9 +73,7 @@ func (l *Lock) Require(reads map[string]Revision) map[string]Revision {
 // at most two seconds.
 func (l *Lock) Unlock() {
 	l.keeper.end("it was released")
-	ctx, stop := context.WithTimeout(context.Background(), leaveTime)
-	defer stop()
-	l.keeper.kv.alone(ctx, Op{"delete", l.keeper.key, nil, LastRevision(l.keeper.revision)})
+	l.contender.leave(l.keeper.revision, 2*time.Second)
 }
 
 var atQuorum = Option{"consistency": "quorum"}
@@ -100,7 +102,7 @@ func (c *contender) acquire(ctx context.Context, name string) (lock *Lock, err e
 	c.holder = c.prefix + "holder"
 	defer func() {
 		if lock == nil {
-			c.leave()
+			c.leave(Revision{}, time.Second)
 		}
 	}()
 	for round := 0; c.waits || round < tryRounds; round++ {
@@ -112,7 +114,7 @@ func (c *contender) acquire(ctx context.Context, name string) (lock *Lock, err e
 			if !c.waits || !(e.Retry || e.Code == "CURSOR_TOO_OLD" || slices.Contains(indefinite, e.Code)) {
 				return nil, err
 			}
-			time.Sleep(50 * time.Millisecond)
+			time.Sleep(pauseTime)
 		}
 	}
 	return nil, c.locked()
@@ -123,8 +125,8 @@ func (c *contender) round(ctx context.Context) (*Lock, error) {
 	holder := c.kv.alone(ctx, Op{Verb: "get", Key: c.holder})
 	if holder.Code != "" {
 		return nil, holder.err()
-	} else if token, isOwn := c.grant(holder); isOwn {
-		return c.confirm(ctx, token, holder.Version)
+	} else if c.isOwn(holder) {
+		return c.confirm(ctx, holder.Version)
 	} else if holder.Found && !c.waits {
 		return nil, c.locked()
 	}
@@ -145,22 +147,34 @@ func (c *contender) round(ctx context.Context) (*Lock, error) {
 	return nil, c.claim(ctx)
 }
 
-// grant returns the token in the holder key, and whether this contender has written it.
-func (c *contender) grant(holder *reply) (uint64, bool) {
-	digits, rest, _ := strings.Cut(string(holder.Value), " ")
-	token, _ := strconv.ParseUint(digits, 10, 64)
-	return token, strings.HasPrefix(rest, c.id+" ")
+// isOwn says whether this contender has written the holder key.
+func (c *contender) isOwn(holder *reply) bool {
+	_, rest, _ := strings.Cut(string(holder.Value), " ")
+	return strings.HasPrefix(rest, c.id+" ")
+}
+
+// draw returns a ticket or token that is greater than all earlier ones of the keyspace.
+func (c *contender) draw(ctx context.Context) (uint64, error) {
+	r := c.kv.alone(ctx, Op{"incr", counterKey, nil, Option{"ttl_ms": foreverMs}})
+	count, err := strconv.ParseUint(string(r.Value), 10, 63)
+	if r.Code == "" && err != nil {
+		return 0, notANumber(counterKey)
+	}
+	return r.Version[0]*numbersPerEpoch + count, r.err()
+}
+
+func notANumber(key string) error {
+	return fail("PRECONDITION_FAILED", key+" is not a number below 2^63: put the last token there", false).err()
 }
 
 // enqueue takes a place. A waiter that has lost its place keeps its ticket.
 func (c *contender) enqueue(ctx context.Context) error {
 	if c.place == "" {
-		ticket := c.kv.alone(ctx, Op{"incr", c.prefix + "ticket", nil, Option{"ttl_ms": foreverMs}})
-		if ticket.Code != "" {
-			return ticket.err()
+		ticket, err := c.draw(ctx)
+		if err != nil {
+			return err
 		}
-		number, _ := strconv.ParseUint(string(ticket.Value), 10, 64)
-		c.place = fmt.Sprintf("%squeue/%020d-%s", c.prefix, number, c.id)
+		c.place = fmt.Sprintf("%squeue/%020d-%s", c.prefix, ticket, c.id)
 	}
 	ttl, sent := min(c.ttl, placeTTLMax), time.Now()
 	put := c.kv.alone(ctx, Op{"put", c.place, nil, KeyTTL(ttl)})
@@ -201,23 +215,13 @@ func (c *contender) waitUntilGone(ctx context.Context, key string) error {
 
 // claim tries to become the holder. The next look tells the outcome, even if the reply is lost.
 func (c *contender) claim(ctx context.Context) error {
-	key := c.prefix + "token"
-	last := c.kv.alone(ctx, Op{Verb: "get", Key: key})
-	token, err := strconv.ParseUint(string(last.Value), 10, 63)
-	if last.Code != "" {
-		return last.err()
-	} else if last.Found && err != nil {
-		return fail("PRECONDITION_FAILED", key+" is not a number below 2^63: put the last token there", false).err()
-	}
 	reads := []Option{
 		merge(field("key", c.holder), versionField("version", Revision{})),
-		merge(field("key", key), versionField("version", last.Version)),
 		merge(field("key", c.place), versionField("version", c.queued.revision)),
 	}
 	c.hasClaimed = true
 	r := c.kv.call(ctx, "txn", merge(atQuorum, Option{"reads": reads}),
-		Op{"put", c.holder, fmt.Appendf(nil, "%d %s ", token+1, c.id), KeyTTL(c.ttl)},
-		Op{"put", key, fmt.Append(nil, token+1), Option{"ttl_ms": foreverMs}},
+		Op{"put", c.holder, fmt.Appendf(nil, "- %s ", c.id), KeyTTL(c.ttl)},
 		Op{Verb: "delete", Key: c.place})[0]
 	c.queued.end("it has served, or may have expired")
 	if r.Code == "" {
@@ -228,21 +232,52 @@ func (c *contender) claim(ctx context.Context) error {
 	return r.err()
 }
 
-// confirm refreshes the holder key, which may be old by now. The holder's time counts from this request.
-func (c *contender) confirm(ctx context.Context, token uint64, revision Revision) (*Lock, error) {
+// confirm draws a token, and writes it to the holder key. If that is unchanged, nobody has held the
+// lock between.
+func (c *contender) confirm(ctx context.Context, claimed Revision) (*Lock, error) {
 	if c.queued != nil {
 		if err := c.dequeue(ctx); err != nil {
 			return nil, err
 		}
 	}
-	sent := time.Now()
-	r := c.kv.alone(ctx, refreshOp(c.holder, revision, c.ttl))
-	if r.Code == "PRECONDITION_FAILED" && r.Format == 0 {
-		return nil, nil
-	} else if r.Code != "" || age(sent) > c.ttl/2 { // the caller would begin with little time left
-		return nil, r.err()
+	if paused := c.kv.alone(ctx, Op{Verb: "get", Key: pausedKey}); paused.Code != "" {
+		return nil, paused.err()
+	} else if paused.Found {
+		return nil, fail("SHARD_UNAVAILABLE", "a restore is replacing the keyspace of the lock; try again in a moment", true).err()
 	}
-	return &Lock{c.kv.keep(ctx, c.holder, revision, c.ttl, sent), token}, nil
+	oldKey := c.prefix + "token" // exists if a client of release 0.3.0 has used the name
+	old := c.kv.alone(ctx, Op{Verb: "get", Key: oldKey})
+	if old.Code != "" {
+		return nil, old.err()
+	}
+	token, err := c.draw(ctx)
+	if err != nil {
+		return nil, err
+	} else if old.Found {
+		last, err := strconv.ParseUint(string(old.Value), 10, 63)
+		if err != nil {
+			return nil, notANumber(oldKey)
+		}
+		token = max(token, last+1)
+		r := c.kv.alone(ctx, Op{"put", oldKey, fmt.Append(nil, token), merge(LastRevision(old.Version), Option{"ttl_ms": foreverMs})})
+		if r.Code != "" {
+			return nil, unlessRefused(r)
+		}
+	}
+	sent := time.Now() // the holder's time counts from here
+	r := c.kv.alone(ctx, Op{"put", c.holder, fmt.Appendf(nil, "%d %s ", token, c.id), merge(LastRevision(claimed), KeyTTL(c.ttl))})
+	if r.Code != "" || age(sent) > c.ttl/2 { // the caller would begin with little time left
+		return nil, unlessRefused(r)
+	}
+	return &Lock{c.kv.keep(ctx, c.holder, r.Version, c.ttl, sent), token, c}, nil
+}
+
+// unlessRefused returns the failure of a write, or nil if only its condition did not hold.
+func unlessRefused(r *reply) error {
+	if r.Code == "PRECONDITION_FAILED" {
+		return nil
+	}
+	return r.err()
 }
 
 func (c *contender) dequeue(ctx context.Context) error {
@@ -256,16 +291,31 @@ func (c *contender) dequeue(ctx context.Context) error {
 	return err
 }
 
-func (c *contender) leave() {
-	ctx, stop := context.WithTimeout(context.Background(), leaveTime)
-	defer stop()
-	// A claim requires the place, so none commits after its deletion.
-	if c.place == "" || c.dequeue(ctx) != nil || !c.hasClaimed {
-		return
-	}
-	holder := c.kv.alone(ctx, Op{Verb: "get", Key: c.holder})
-	if _, isOwn := c.grant(holder); isOwn {
-		c.kv.alone(ctx, Op{"delete", c.holder, nil, LastRevision(holder.Version)})
+// leave releases the lock that has this revision, or without one leaves the queue. After wait, it
+// goes on in the background. A key that it fails to delete expires.
+func (c *contender) leave(revision Revision, wait time.Duration) {
+	ctx, done := context.Background(), make(chan struct{})
+	go func() {
+		defer close(done)
+		// A claim requires the place, so none commits after its deletion.
+		if revision == (Revision{}) && (c.place == "" || c.dequeue(ctx) != nil || !c.hasClaimed) {
+			return
+		}
+		for revision == (Revision{}) || c.kv.alone(ctx, Op{"delete", c.holder, nil, LastRevision(revision)}).Code == "PRECONDITION_FAILED" {
+			// A write without a reply, or a restore, may have given the key another revision.
+			holder := c.kv.alone(ctx, Op{Verb: "get", Key: c.holder})
+			if !c.isOwn(holder) {
+				return
+			}
+			revision = holder.Version
+			for c.kv.alone(ctx, Op{Verb: "get", Key: pausedKey}).Found { // the restore's copy is the one to delete
+				time.Sleep(pauseTime)
+			}
+		}
+	}()
+	select {
+	case <-done:
+	case <-time.After(wait):
 	}
 }
 

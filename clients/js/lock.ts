@@ -30,9 +30,13 @@ type Fields = Record<string, any>;
 /** Sends one request at quorum, in a message of its own. Rejects with KvError. */
 type Send = (verb: string, body: Fields, ops: Op[], opts: CallOptions) => Promise<Fields>;
 
+const [COUNTER, PAUSED] = ["_lock/counter", "_lock/paused"];
+const NUMBERS_PER_EPOCH = 1_000_000;
 const FOREVER_MS = 3_162_240_000_000;
 const PLACE_TTL_MS_MAX = 5000;
-const LEAVE = { timeout: 2000 };
+const RELEASE_MS = 2000;
+/** The least time that a lock with a timeout waits for each reply. */
+const REPLY_MS = 1000;
 /** A caller whose time is up still gets this many rounds that do not wait. A free lock takes two. */
 const ROUNDS_MIN = 5;
 
@@ -43,11 +47,14 @@ export class Contender {
   #holder: string;
   #ttl: number;
   #deadline: number;
-  #opts: CallOptions;
+  #isTimed: boolean;
+  #signal?: AbortSignal;
   #place = "";
   /** Keeps the place. Undefined unless the place was written and may still exist. */
   #queued?: Keeper;
   #hasClaimed = false;
+  /** Whether the newest look has found someone else who holds the lock, or is ahead. */
+  #isBlocked = false;
 
   constructor(
     private send: Send,
@@ -61,7 +68,14 @@ export class Contender {
     if (!(timeout >= 0)) throw new TypeError("timeout must be 0 ms or more");
     this.#prefix = `_lock/${name.replaceAll("%", "%25").replaceAll("/", "%2F")}/`;
     this.#holder = `${this.#prefix}holder`;
-    [this.#ttl, this.#deadline, this.#opts] = [ttl, performance.now() + timeout, { signal }];
+    [this.#ttl, this.#deadline, this.#signal] = [ttl, performance.now() + timeout, signal];
+    this.#isTimed = timeout > 0 && timeout < Infinity;
+  }
+
+  /** The options for a request that is sent now. */
+  get #opts(): CallOptions {
+    const left = Math.min(Math.max(this.#deadline - performance.now(), REPLY_MS), 10_000);
+    return { signal: this.#signal, timeout: this.#isTimed ? left : undefined };
   }
 
   async acquire(): Promise<Lock> {
@@ -71,15 +85,16 @@ export class Contender {
           const lock = await this.#round();
           if (lock) return lock;
         } catch (error: any) {
-          this.#opts.signal?.throwIfAborted();
+          this.#signal?.throwIfAborted();
           const passes = error.retry || error.definite === false || error.code === "CURSOR_TOO_OLD";
-          if (!passes || this.#isLate()) throw error;
+          if (!passes) throw error;
+          if (this.#isLate()) throw this.#isBlocked ? this.#timeout() : error;
           await sleep(50);
         }
       }
       throw this.#timeout();
     } catch (error) {
-      await this.#leave().catch(() => {});
+      await atMost(REPLY_MS, this.#leave());
       throw error;
     }
   }
@@ -87,8 +102,8 @@ export class Contender {
   /** Looks at the keys, and takes the one step that they call for. */
   async #round(): Promise<Lock | undefined> {
     const holder = await this.#do({ op: "get", key: this.#holder });
-    const [token, id] = textOf(holder).split(" ", 2);
-    if (id === this.#id) return this.#confirm(Number(token), revisionOf(holder));
+    this.#isBlocked = holder.found && !this.#isOwn(holder);
+    if (this.#isOwn(holder)) return this.#confirm(revisionOf(holder));
     if (holder.found && this.#isLate()) throw this.#timeout();
     if (!this.#queued?.isKept()) {
       await this.#enqueue();
@@ -96,18 +111,25 @@ export class Contender {
       if (this.#hasClaimed) return;
     }
     const blocker = (await this.#placeAhead()) ?? (holder.found && Buffer.from(this.#holder));
+    this.#isBlocked = Boolean(blocker);
     await (blocker ? this.#waitUntilGone(blocker) : this.#claim());
   }
 
   /** Takes a place. A waiter that has lost its place keeps its ticket. */
   async #enqueue() {
     if (!this.#place) {
-      const ticket = await this.#do({ op: "incr", key: `${this.#prefix}ticket`, ttl: FOREVER_MS });
-      this.#place = `${this.#prefix}queue/${textOf(ticket).padStart(20, "0")}-${this.#id}`;
+      const ticket = String(await this.#draw());
+      this.#place = `${this.#prefix}queue/${ticket.padStart(20, "0")}-${this.#id}`;
     }
     const [ttl, sent] = [Math.min(this.#ttl, PLACE_TTL_MS_MAX), stopwatch()];
     const put = await this.#do({ op: "put", key: this.#place, value: "", ttl });
     this.#queued = new Keeper(this.send, this.#place, revisionOf(put), ttl, sent);
+  }
+
+  /** Returns a ticket or token that is greater than all earlier ones of the keyspace. */
+  async #draw() {
+    const count = await this.#do({ op: "incr", key: COUNTER, ttl: FOREVER_MS });
+    return sum(COUNTER, count, count.version[0] * NUMBERS_PER_EPOCH);
   }
 
   async #placeAhead(): Promise<Uint8Array | undefined> {
@@ -135,21 +157,12 @@ export class Contender {
 
   /** Tries to become the holder. The next look tells the outcome, even if the reply is lost. */
   async #claim() {
-    const key = `${this.#prefix}token`;
-    const last = await this.#do({ op: "get", key });
-    const token = Number(textOf(last)) + 1;
-    if (last.found && !(/^\d+$/.test(textOf(last)) && Number.isSafeInteger(token))) {
-      const message = `${key} is not a number below 2^53: put the last token there`;
-      throw new KvError({ code: "PRECONDITION_FAILED", message });
-    }
     const reads = [
       { key: this.#holder, version: null },
-      { key, version: last.version ?? null },
       { key: this.#place, version: this.#queued!.revision.split(".").map(Number) },
     ];
     const ops: Op[] = [
-      { op: "put", key: this.#holder, value: `${token} ${this.#id} `, ttl: this.#ttl },
-      { op: "put", key, value: `${token}`, ttl: FOREVER_MS },
+      { op: "put", key: this.#holder, value: `- ${this.#id} `, ttl: this.#ttl },
       { op: "delete", key: this.#place },
     ];
     this.#hasClaimed = true;
@@ -163,22 +176,27 @@ export class Contender {
     }
   }
 
-  /** Refreshes the holder key, which may be old by now. The holder's time counts from this request. */
-  async #confirm(token: number, revision: Revision): Promise<Lock | undefined> {
+  /** Draws a token, and writes it to the holder key. If that is unchanged, nobody held it between. */
+  async #confirm(claimed: Revision): Promise<Lock | undefined> {
     if (this.#queued) await this.#dequeue(this.#opts);
-    const [key, ttl, sent] = [this.#holder, this.#ttl, stopwatch()];
-    try {
-      await this.#do({ op: "refresh", key, previousSeq: revision, ttl });
-    } catch (error: any) {
-      if (error.code === "PRECONDITION_FAILED" && !error.info.format) return;
-      throw error;
+    if ((await this.#do({ op: "get", key: PAUSED })).found) {
+      const message = "a restore is replacing the keyspace of the lock; try again in a moment";
+      throw new KvError({ code: "SHARD_UNAVAILABLE", message, retry: true });
     }
-    if (sent() > ttl / 2) return; // the caller would begin with little time left
+    const oldKey = `${this.#prefix}token`; // exists if a client of release 0.3.0 has used the name
+    const old = await this.#do({ op: "get", key: oldKey });
+    const token = Math.max(await this.#draw(), old.found ? sum(oldKey, old, 1) : 0);
+    const keep: Op = { op: "put", key: oldKey, value: `${token}`, ttl: FOREVER_MS };
+    if (old.found && !(await this.#writeAt(revisionOf(old), keep))) return;
+    const [key, ttl, sent] = [this.#holder, this.#ttl, stopwatch()]; // the time counts from here
+    const grant: Op = { op: "put", key, value: `${token} ${this.#id} `, ttl };
+    const revision = await this.#writeAt(claimed, grant);
+    if (!revision || sent() > ttl / 2) return; // the caller would begin with little time left
     const keeper = new Keeper(this.send, key, revision, ttl, sent);
     const check = () => void (keeper.isKept() || keeper.signal.throwIfAborted());
     const release = async () => {
       keeper.end("it was released");
-      await this.#do({ op: "delete", key, previousSeq: revision }, LEAVE).catch(() => {});
+      await atMost(RELEASE_MS, this.#leave(revision));
     };
     const { signal } = keeper;
     return { token, key, revision, signal, check, release, [Symbol.asyncDispose]: release };
@@ -190,13 +208,32 @@ export class Contender {
     this.#queued = undefined;
   }
 
-  async #leave() {
+  /** Releases the lock that has this revision, or without one leaves the queue. */
+  async #leave(revision?: Revision) {
     // A claim requires the place, so none commits after this.
-    if (this.#place) await this.#dequeue(LEAVE);
-    if (!this.#hasClaimed) return;
-    const holder = await this.#do({ op: "get", key: this.#holder }, LEAVE);
-    if (textOf(holder).split(" ", 2)[1] !== this.#id) return;
-    await this.#do({ op: "delete", key: this.#holder, previousSeq: revisionOf(holder) }, LEAVE);
+    if (this.#place && !revision) await this.#dequeue({});
+    for (const key = this.#holder; this.#hasClaimed;) {
+      if (revision && (await this.#writeAt(revision, { op: "delete", key }, {}))) return;
+      // A write without a reply, or a restore, may have given the key another revision.
+      const holder = await this.#do({ op: "get", key }, {});
+      if (!this.#isOwn(holder)) return;
+      revision = revisionOf(holder);
+      // The restore's copy is the one to delete.
+      while ((await this.#do({ op: "get", key: PAUSED }, {})).found) await sleep(50);
+    }
+  }
+
+  /** Returns the revision of a write, or nothing if its key is not at the given revision. */
+  async #writeAt(previousSeq: Revision, op: Op, opts = this.#opts) {
+    try {
+      return revisionOf(await this.#do({ ...op, previousSeq }, opts));
+    } catch (error: any) {
+      if (error.code !== "PRECONDITION_FAILED") throw error;
+    }
+  }
+
+  #isOwn(holder: Fields) {
+    return textOf(holder).split(" ", 2)[1] === this.#id;
   }
 
   #do(op: Op, opts = this.#opts) {
@@ -259,6 +296,19 @@ class Keeper {
         this.end("it has expired, or someone has changed it");
     }
   }
+}
+
+/** Waits for work whose failure does no harm. After this time it goes on in the background. */
+async function atMost(ms: number, work: Promise<void>) {
+  await Promise.race([work.catch(() => {}), sleep(ms, undefined, { ref: false })]);
+}
+
+/** Adds to the number that a key has. */
+function sum(key: string, reply: Fields, more: number) {
+  const total = Number(textOf(reply)) + more;
+  if (/^\d+$/.test(textOf(reply)) && Number.isSafeInteger(total)) return total;
+  const message = `${key} is not a number below 2^53: put the last token there`;
+  throw new KvError({ code: "PRECONDITION_FAILED", message });
 }
 
 /** Returns a function for the ms since now. Only the system clock counts a suspension. */

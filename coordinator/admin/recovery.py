@@ -18,7 +18,7 @@ from msgspec import UNSET
 from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.admin import RecoverRequest
+from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS, RecoverRequest
 from bus_kv.protocol.admin_replies import (
     LogEnd,
     RecoveredGroup,
@@ -401,9 +401,10 @@ class Recovery:
 
     def change(self, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
         """Give each group of the accepted plan a new epoch on its best replica."""
+        first_epoch = next_epoch(old, view) + EPOCHS_AFTER_LOSS
         groups = {
             id: _recovered(old.groups[id], copy, beat.incarnation, epoch, nonce())
-            for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
+            for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), first_epoch)
             if id in old.groups and old.groups[id].epoch == planned and (beat := view.beats.get(copy.node))
         }
         if not groups:

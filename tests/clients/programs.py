@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.cluster import Cluster
 from tests.support.command import DEADLINE_S, REPOSITORY, environment
 
 LANGUAGES = ("python", "node", "go")
@@ -67,3 +68,18 @@ async def ask(runner: Process, call: dict[str, Any]) -> dict[str, Any]:
     line = await asyncio.wait_for(runner.stdout.readline(), DEADLINE_S)
     assert line, "the runner has exited"
     return json.loads(line)
+
+
+async def call(runner: Process, name: str, key: str = "", value: str = "", **fields: object) -> dict[str, Any]:
+    texts = {field: text.encode().hex() for field, text in (("key", key), ("value", value)) if text}
+    return await ask(runner, {"call": name, **texts, **fields})
+
+
+@asynccontextmanager
+async def connected(
+    cluster: Cluster, language: str, root: str = "", keyspace: str = "default", timeout_ms: int = 60_000
+) -> AsyncIterator[Process]:
+    async with running(command(language, "runner")) as runner:
+        root = root or cluster.root
+        await call(runner, "connect", url=cluster.url, root=root, keyspace=keyspace, timeout_ms=timeout_ms)
+        yield runner

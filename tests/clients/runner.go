@@ -31,7 +31,7 @@ func (h *hexBytes) UnmarshalText(text []byte) error {
 type call struct {
 	Call, URL, Root, Keyspace, User, Password, Cursor, Inbox_prefix string
 	Key, Value, Prefix, Start, End                                  hexBytes
-	By, TTL_ms, Timeout_ms, Cancel_after_ms                         int64
+	By, Wait_ms, TTL_ms, Timeout_ms, Cancel_after_ms                int64
 	Reverse, Updates_only, Only_tries                               bool
 	Revision                                                        json.RawMessage
 	Calls, Ops, Reads                                               []call
@@ -120,8 +120,17 @@ func execute(c call) (result fields, err error) {
 		if c.Only_tries {
 			acquire = kv.TryLock
 		}
-		if lock, err = acquire(ctx, key, time.Duration(c.TTL_ms)*time.Millisecond); err == nil {
+		if c.Wait_ms > 0 {
+			var stop func()
+			ctx, stop = context.WithTimeout(ctx, time.Duration(c.Wait_ms)*time.Millisecond)
+			defer stop()
+		}
+		var held *buskv.Lock
+		if held, err = acquire(ctx, key, time.Duration(c.TTL_ms)*time.Millisecond); err == nil {
+			lock = held
 			return fields{"token": lock.Token()}, nil
+		} else if err == context.DeadlineExceeded {
+			return fields{"error": "SHARD_UNAVAILABLE"}, nil
 		} else if errors.Is(err, context.Canceled) {
 			return fields{"error": "OUTCOME_UNKNOWN"}, nil
 		}

@@ -95,9 +95,10 @@ class Runner:
             case "refresh":
                 await db.refresh(version=given.pop("if_version"), **given)
             case "lock":
-                timeout_s = 0 if call.get("only_tries") else None
-                self.lock = db.lock(given.pop("key").decode(), timeout_s=timeout_s, **given)
-                await self.lock.acquire()
+                timeout_s = 0 if call.get("only_tries") else call.get("wait_ms", 0) / 1000 or None
+                lock = db.lock(given.pop("key").decode(), timeout_s=timeout_s, **given)
+                await lock.acquire()
+                self.lock = lock
                 return {"token": self.lock.token}
             case "guarded_put":
                 async with db.transaction(keyspace=self.keyspace) as tx:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from bus_kv.coordination.keeper import SESSION_BEAT, Keeper
-from bus_kv.coordination.lock import PLACE_TTL_MS_MAX, Contender
+from bus_kv.coordination.lock import COUNTER, PLACE_TTL_MS_MAX, Contender
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.batch import LEFT_OUT
 from tests.simulation.planted.locks import PLANTED
@@ -43,10 +43,10 @@ def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], mo
 
 
 class LockStage(Stage):
-    """The holder key and the queue are in g1, the counters in g2. All clocks agree."""
+    """The holder key and the counter are in g1, the queue in g2. All clocks agree."""
 
     def __init__(self) -> None:
-        super().__init__([Layout("default", [LOCK.ticket], ["g1", "g2"])], has_skew=False, auto_balance=0)
+        super().__init__([Layout("default", [LOCK.queue], ["g1", "g2"])], has_skew=False, auto_balance=0)
         self.connect()
         self.holders: list[Waiter] = []
 
@@ -126,7 +126,7 @@ def test_giving_up_at_any_moment_leaves_no_key(loses_replies: bool) -> None:
         waiter.leave()
         stage.until(lambda: waiter.routine.is_done, "the end of the waiter")  # noqa: B023
         stage.rest(20)
-        assert {*stage.keys()} <= {LOCK.ticket, LOCK.token}
+        assert {*stage.keys()} <= {COUNTER}
 
 
 @pytest.mark.parametrize("fault", ["crash", slow("pause"), slow("cut")])

@@ -12,15 +12,19 @@ from typing import Any
 from bus_kv.client.admin import min_copies_for
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS
 from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.watch import Cursor
 from bus_kv.tools.backup.fill import fill, importable, patiently
 from bus_kv.tools.backup.folder import Folder, Manifest
+from bus_kv.tools.backup.locks import locks_carried, without_holders
 from bus_kv.tools.backup.state import chains, state
 
 CLEANUP_S = SERVING_S = 15.0
 EPOCH_MARGIN = 1_000_000
 """The backed-up cluster has gone through fewer epochs than this since its last backup (B6)."""
+AGE_S_MAX = 100_000_000
+"""Three years. A wrong clock must not use up the epochs."""
 
 
 @dataclass(slots=True)
@@ -87,8 +91,9 @@ async def restore(
         for filled in staged.values():  # a count waits for the index, which a revealed keyspace should have
             await patiently(db.count, keyspace=filled.result(), consistency="quorum")
         replaced = await _replaceable(db, names.values(), replace)
-        is_revealing = True
-        await db.reveal_keyspaces([own.result() for own in staged.values()], replace=replaced)
+        async with locks_carried(db, {target: staged[name].result() for name, target in names.items()}):
+            is_revealing = True
+            await db.reveal_keyspaces([own.result() for own in staged.values()], replace=replaced)
     except BaseException as error:
         is_refused = isinstance(error, BusKVError) and error.definite
         if not await _abandon(db, staged.values()) and is_revealing and not is_refused:
@@ -126,7 +131,7 @@ def _read(reader: Iterator[Any], policy: str) -> tuple[Any, int]:
     """Return the rows to import from the next file, and the number of those that have expired."""
     if (records := next(reader, None)) is None:
         return None, 0
-    rows = importable(records, policy)
+    rows = importable(without_holders(records), policy)
     return rows, records.num_rows - rows.num_rows
 
 
@@ -148,7 +153,7 @@ async def _replaceable(db: Client, targets: Iterable[str], replace: bool) -> lis
 async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: bool) -> int:
     """Return an epoch above all that clients may know from the backed-up cluster or from this one (B6)."""
     map, known = await db.map(), [*manifest.keyspaces.values()]
-    own = max([group.epoch for group in map.groups], default=0)
+    own = EPOCHS_AFTER_LOSS + max([group.epoch for group in map.groups], default=0)
     # A rehearsal beside the original needs no margin. Daily ones would use up the epochs within years.
     for name in [] if replace else manifest.keyspaces.keys() & map.keyspaces.keys():
         now = (await db.watch(keyspace=name)).cursor or ""
@@ -157,4 +162,6 @@ async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: 
     newest = await asyncio.to_thread(folder.newest_readable) or manifest
     cursors = [Cursor.decode(saved.cursor) for saved in (*known, *newest.keyspaces.values())]
     epochs = [segment.point[0] for cursor in cursors for segment in cursor.segments if segment.point]
-    return max([own, *[epoch + EPOCH_MARGIN for epoch in epochs]])
+    # An earlier restore of this backup may have filled a cluster that is lost too. Time orders the two.
+    age_s = min(max(int(time.time() - newest.time_ms / 1000), 0), AGE_S_MAX)
+    return max([own, *[epoch + EPOCH_MARGIN + age_s for epoch in epochs]])

@@ -187,7 +187,11 @@ _add_group(
 )
 _add_group("config", "Show or change settings.", admin.config_get, admin.config_set)
 _add_group(
-    "upgrade", "Follow and finish an upgrade to another release.", upgrade.upgrade_status, upgrade.upgrade_finish
+    "upgrade",
+    "Follow and finish an upgrade to another release.",
+    upgrade.upgrade_status,
+    upgrade.upgrade_finish,
+    upgrade.upgrade_locks,
 )
 _add_group("explain", "Explain a past event step by step.", operations.explain_failover)
 

@@ -377,6 +377,7 @@ def _print_plan(call: Call, found: RecoveryPlan, map: PublicMap) -> None:
     columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
     call.out.table(columns, rows)
     call.out.line()
+    call.out.line("A missing write may be a lock. Its holder stops when the outage has lasted for its TTL.")
     if found.amnesic:
         call.out.line(f"These nodes run, but may have forgotten writes: {', '.join(found.amnesic)}.")
     if found.amnesic != found.lost:

@@ -1,14 +1,21 @@
-"""Rolling upgrades: `bus-kv upgrade status` and `bus-kv upgrade finish`."""
+"""Rolling upgrades: `bus-kv upgrade status`, `finish` and `locks`."""
 
 from __future__ import annotations
 
+import re
+from functools import partial
 from typing import Annotated, NamedTuple
 
 import typer
 
+from bus_kv.client.client import Client
+from bus_kv.client.results import Entry
+from bus_kv.coordination.lock import COUNTER, NUMBERS_PER_EPOCH, PREFIX, number_of
+from bus_kv.errors import PreconditionFailed, from_body
+from bus_kv.knobs import TTL_MS_MAX
 from bus_kv.protocol.admin_replies import UpgradeStatus
 from bus_kv.protocol.codec import shaped
-from bus_kv.tools.cli.command import Call
+from bus_kv.tools.cli.command import PATIENT, Call
 from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.restart import until_ready
 
@@ -81,3 +88,47 @@ async def upgrade_finish(call: Call) -> None:
     call.out.document(status)
     what = "finished" if status.format > status.former else "nothing to finish"
     call.out.line(f"{what}: {summary_of(status).found}")
+
+
+async def upgrade_locks(
+    call: Call, keyspace: Annotated[str, typer.Option(metavar="NAME", help="the keyspace of the locks")] = "default"
+) -> None:
+    """Delete the two keys that clients of release 0.3.0 have left for each name of a lock.
+
+    Run it when no such client takes locks any more. Locks stay held, and their tokens go on rising. It is safe to
+    repeat.
+
+    - `bus-kv upgrade locks --keyspace locks`
+    """
+
+    async def delete_all(db: Client) -> int:
+        deleted, page = 0, list[Entry]()
+        async for entry in db.scan(prefix=PREFIX, consistency="quorum", keyspace=keyspace):
+            if re.fullmatch(rb"_lock/[^/]+/(token|ticket)", entry.key) and (entry.value or b"").isdigit():
+                page.append(entry)
+            if len(page) == 200:
+                deleted, page = deleted + await _delete_counters(db, keyspace, page), []
+        return deleted + await _delete_counters(db, keyspace, page)
+
+    deleted = await call.with_client(delete_all, PATIENT)
+    call.out.document({"deleted": deleted})
+    call.out.line(f"deleted {deleted:,} keys")
+
+
+async def _delete_counters(db: Client, keyspace: str, entries: list[Entry]) -> int:
+    """Delete counters of single names, each after the shared counter has passed it (L1)."""
+    count = partial(db.incr, COUNTER, ttl_ms=TTL_MS_MAX, consistency="quorum", keyspace=keyspace)
+    deleted = 0
+    while entries:
+        # Every new token is above NUMBERS_PER_EPOCH. So a keyspace above its quota can usually be cleaned.
+        if (highest := max([int(entry.value or 0) for entry in entries])) > NUMBERS_PER_EPOCH:
+            await count(max(highest - number_of(await count()), 0))
+        deletes = [{"op": "delete", "key": entry.key, "if_version": entry.version} for entry in entries]
+        results = await db.batch(deletes, consistency="quorum", keyspace=keyspace)
+        for result in results:
+            if result.get("code") not in (None, PreconditionFailed.code):
+                raise from_body(result)
+        changed = [entry.key for entry, result in zip(entries, results, strict=True) if "code" in result]
+        deleted += len(entries) - len(changed)
+        entries = [*filter(None, await db.get_many(changed, consistency="quorum", keyspace=keyspace))]
+    return deleted

@@ -40,7 +40,7 @@ async def test_locks_elections_and_sessions(nats_url: str, tmp_path: Path) -> No
         a_session_leaves_the_writes_of_others_alone,
     ]
     async with (
-        cluster_on(nats_url, tmp_path, groups_at=["_lock/job/t"], **NO_DETECTION) as cluster,
+        cluster_on(nats_url, tmp_path, groups_at=["_lock/job/q"], **NO_DETECTION) as cluster,
         cluster.client() as db,
     ):
         for case in cases:
@@ -70,8 +70,9 @@ async def waiters_get_the_lock_in_order_of_arrival(db: Client, keyspace: str = "
         for number in range(5):
             waiters.create_task(work(number))
             await until_queued(db, number + 1, keyspace)
-        assert (first.token, first.is_held, held) == (1, True, [])
-    assert held == [(number, number + 2) for number in range(5)]
+        assert (first.is_held, held) == (True, [])
+    assert held == [*enumerate(sorted({token for _, token in held if token > first.token}))]
+    assert len(held) == 5
     assert not first.is_held
 
 
@@ -91,7 +92,7 @@ async def a_cancellation_at_any_moment_leaves_nothing(db: Client) -> None:
             pass
 
     async def is_clean() -> bool:
-        return await keys(db) == ["ticket", "token"]
+        return await keys(db) == []
 
     for delay_ms in range(30):
         task = asyncio.create_task(work())
@@ -105,7 +106,7 @@ async def names_do_not_collide(db: Client) -> None:
     locks = [db.lock(name, ttl_ms=LONG_MS, timeout_s=0) for name in ("a", "a/queue", "a%2Fqueue", "a/holder", "ä b")]
     for lock in locks:
         await lock.acquire()
-    assert [lock.token for lock in locks] == [1] * 5
+    assert all(lock.is_held for lock in locks)
     assert (await db.get("_lock/a%252Fqueue/holder")).found
     for lock in locks:
         await lock.release()
@@ -205,22 +206,23 @@ async def a_hash_keyspace_at_one_has_locks_too(db: Client) -> None:
 
 async def observers_see_each_leader(db: Client) -> None:
     first, second = db.election("boss", ttl_ms=LONG_MS), db.election("boss", ttl_ms=LONG_MS)
-    leaders = first.observe()
+    leaders, old, new = first.observe(), first.campaign("host a"), second.campaign(b"\xff")
     assert await anext(leaders) is await first.leader() is None
 
     async def lead() -> None:
-        async with first.campaign("host a"):
+        async with old:
             await asyncio.Event().wait()
 
     leading = asyncio.create_task(lead())
-    assert await anext(leaders) == await second.leader() == await anext(second.observe()) == Leader(b"host a", 1)
-    campaign = asyncio.create_task(second.campaign(b"\xff").acquire())
+    seen = [await anext(leaders), await second.leader(), await anext(second.observe())]
+    assert seen == [Leader(b"host a", old.token)] * 3
+    campaign = asyncio.create_task(new.acquire())
     await first.resign()
     with pytest.raises(LockLost, match="given up"):
         await leading
     await campaign
     await second.resign()
-    assert [await anext(leaders) for _ in range(3)] == [None, Leader(b"\xff", 2), None]
+    assert [await anext(leaders) for _ in range(3)] == [None, Leader(b"\xff", new.token), None]
 
 
 async def the_keys_of_a_session_end_together(db: Client) -> None:
@@ -284,6 +286,6 @@ async def closing_the_client_ends_everything(db: Client, cluster: Cluster) -> No
     await closing.close()
     outcomes = await asyncio.gather(holder, waiter, return_exceptions=True)
     assert [*map(type, outcomes)] == [LockLost, ClientClosed]
-    assert (await keys(db), await keys(db, "up/")) == (["ticket", "token"], [])
+    assert (await keys(db), await keys(db, "up/")) == ([], [])
     assert await without_block.wait_lost()
     assert (await db.get("_lock/other/holder")).found, "code that was not cancelled may still rely on it"

@@ -6,7 +6,6 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -15,7 +14,7 @@ from nats.aio.msg import Msg
 from bus_kv import Client
 from bus_kv.coordination.lock import LockKeys
 from bus_kv.protocol.codec import encode_cbor
-from tests.clients.programs import LANGUAGES, Process, ask, command, running
+from tests.clients.programs import Process, call, connected
 from tests.support.cluster import Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S, Ran, run_module, start_module, until_gone
 from tests.support.replicas import NO_DETECTION
@@ -35,18 +34,6 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
     async with cluster.client() as db:
         yield db
-
-
-async def call(runner: Process, name: str, key: str = "", value: str = "", **fields: object) -> dict[str, Any]:
-    texts = {field: text.encode().hex() for field, text in (("key", key), ("value", value)) if text}
-    return await ask(runner, {"call": name, **texts, **fields})
-
-
-@asynccontextmanager
-async def connected(cluster: Cluster, language: str, root: str = "") -> AsyncIterator[Process]:
-    async with running(command(language, "runner")) as runner:
-        await call(runner, "connect", url=cluster.url, root=root or cluster.root, keyspace="default", timeout_ms=60_000)
-        yield runner
 
 
 async def until_queued(db: Client, name: str, count: int) -> None:
@@ -81,7 +68,7 @@ async def test_three_languages_take_turns_in_order_of_arrival(cluster: Cluster, 
                 tasks.create_task(work(language, runner))
                 await until_queued(db, name, count)
     assert [language for language, _ in holders[:3]] == [*runners]
-    assert [token for _, token in holders] == [*range(2, 2 + rounds * len(LANGUAGES))]
+    assert [token for _, token in holders] == sorted({token for _, token in holders})
 
 
 @pytest.mark.parametrize("language", OTHERS)
@@ -90,8 +77,8 @@ async def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster, db: Cli
         async with db.lock(key, ttl_ms=LONG_MS):
             assert (await call(runner, "lock", key, ttl_ms=LONG_MS, only_tries=True))["error"] == "LOCK_TIMEOUT"
             assert "error" in await call(runner, "lock", key, ttl_ms=LONG_MS, cancel_after_ms=500)
-            assert await db.count(prefix=LockKeys.of(key).queue) == 0
-        assert await call(runner, "lock", key, ttl_ms=LONG_MS, only_tries=True) == {"token": 2}
+            await until_queued(db, key, 0)
+        assert "token" in await call(runner, "lock", key, ttl_ms=LONG_MS, only_tries=True)
 
 
 @pytest.mark.parametrize("language", OTHERS)
@@ -131,7 +118,7 @@ async def test_a_claim_without_a_reply_counts_and_silence_loses_the_lock(
     subscription = await nats.subscribe(f"{root}.>", cb=relay)
     await flush(nats)
     async with connected(cluster, language, root) as runner:
-        assert await call(runner, "lock", key, ttl_ms=SHORT_MS) == {"token": 1}
+        assert "token" in await call(runner, "lock", key, ttl_ms=SHORT_MS)
         is_silent = True
         lost = await call(runner, "wait_lost")
     await subscription.unsubscribe()
@@ -163,11 +150,12 @@ async def job(cluster: Cluster, name: str, script: str, ttl: str = "10m") -> Asy
         await process.wait()
 
 
-async def test_the_command_gets_input_and_token_and_gives_its_status(cluster: Cluster, key: str) -> None:
-    for token in (1, 2):
+async def test_the_command_gets_input_and_token_and_gives_its_status(cluster: Cluster, db: Client, key: str) -> None:
+    for _ in range(2):
         ran = await lock(
             cluster, key, "--no-wait", "--", "sh", "-c", "cat; echo $BUS_KV_LOCK_TOKEN; exit 7", stdin=b"#"
         )
+        token = await anext(int(p.value.split()[0]) async for p in db.history(LockKeys.of(key).holder) if p.value)
         assert (ran.code, ran.text, ran.err) == (7, f"#{token}\n", "")
     for status, *program in ((127, "no-such-program"), (126, "/"), (137, "sh", "-c", "kill -9 $$")):
         assert (await lock(cluster, key, "--no-wait", "--", *program)).code == status

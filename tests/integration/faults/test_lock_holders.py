@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from bus_kv.coordination.lock import Grant
 from bus_kv.local.link import Link
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S, Fork, start_fork
@@ -86,7 +87,7 @@ class LockPrograms:
 async def test_one_holder_commits_at_a_time_and_all_get_turns(faults: list[str], nats_url: str, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         enter, nodes = stack.enter_async_context, 3 if "primary" in faults else 1
-        cluster = await enter(cluster_on(nats_url, tmp_path, nodes=nodes, groups_at=["_lock/job/t"], **FAST_DETECTION))
+        cluster = await enter(cluster_on(nats_url, tmp_path, nodes=nodes, groups_at=["_lock/job/q"], **FAST_DETECTION))
         db = await enter(cluster.client())
         programs = LockPrograms(cluster, db, stack)
         for name in "abc":
@@ -114,8 +115,8 @@ async def test_one_holder_commits_at_a_time_and_all_get_turns(faults: list[str],
         for before, after in pairwise(commits):
             assert (after.number, after.token >= before.token) == (before.number + 1, True), (before, after)
             assert after.token > before.token or after.name == before.name
-        tokens = [int(past.value.split()[0]) async for past in db.history("_lock/job/holder") if past.value][::-1]
-        assert tokens == [*range(1, len(tokens) + 1)]
+        tokens = [grant.token async for past in db.history("_lock/job/holder") if (grant := Grant.decode(past.value))]
+        assert tokens[::-1] == sorted({*tokens})
 
 
 @pytest.mark.slow

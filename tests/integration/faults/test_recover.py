@@ -127,6 +127,29 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
 
 
 @pytest.mark.slow
+async def test_the_tokens_of_a_lock_exceed_those_that_the_survivor_has_missed(cluster: Cluster) -> None:
+    async def token() -> int:
+        async with cluster.client() as db, db.lock("job", ttl_ms=600_000) as lock:
+            return lock.token
+
+    await token()
+    await cluster.bus.ok("put", key="everywhere", value="", consistency="all")
+    before = await disks(cluster)
+    cluster.kill("n3")
+    await cluster.until_members("n1", "n2")
+    await cluster.bus.ok("incr", key="_lock/counter", by=10**9)  # as after that many locks
+    missed = await token()
+    cluster.kill("n1")
+    cluster.kill("n2")
+    cluster.restart("n3")
+    await come_back_empty(cluster, before, "n1", "n2")
+    await until_survivor(cluster, "n3")
+    ran = await cluster.command("recover", stdin=b"y\n")
+    assert ran.code == 0, ran.err
+    assert await token() > missed
+
+
+@pytest.mark.slow
 async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) -> None:
     for key in "az":
         await cluster.bus.ok("put", key=key, value=key, consistency="all")

@@ -27,9 +27,14 @@ def _rewrite(patch: pytest.MonkeyPatch, owner: type, method: str, *changes: tupl
     patch.setattr(owner, method, names[method])
 
 
-def token_stays(patch: pytest.MonkeyPatch) -> None:
-    """The claim does not store its token."""
-    _rewrite(patch, Contender, "_claim", ('b"%d" % grant.token', 'b"%d" % (grant.token - 1)'))
+def token_is_drawn_early(patch: pytest.MonkeyPatch) -> None:
+    """The ticket serves as the token, although a waiter may miss its turn."""
+    drawn = "number_of(await self._port.incr(COUNTER, TTL_MS_MAX))"
+    _rewrite(patch, Contender, "_confirm", (drawn, "int(self._place.removeprefix(self.keys.queue)[:20])"))
+
+
+def expired_claim_is_confirmed(patch: pytest.MonkeyPatch) -> None:
+    _rewrite(patch, Contender, "_confirm", ("grant.encode(), claimed,", "grant.encode(), b.LEFT_OUT,"))
 
 
 def holder_is_overwritten(patch: pytest.MonkeyPatch) -> None:
@@ -44,7 +49,7 @@ def requirement_is_empty(patch: pytest.MonkeyPatch) -> None:
 
 
 def release_deletes_any_holder(patch: pytest.MonkeyPatch) -> None:
-    _rewrite(patch, Keeper, "delete", ("self.versions.pop(key))", "self.versions.pop(key) and b.LEFT_OUT)"))
+    _rewrite(patch, Contender, "leave", ("None, version))", "None))"))
 
 
 def time_counts_from_the_reply(patch: pytest.MonkeyPatch) -> None:
@@ -67,7 +72,8 @@ def place_has_no_ttl(patch: pytest.MonkeyPatch) -> None:
 
 
 PLANTED: dict[Callable[[pytest.MonkeyPatch], None], str] = {
-    token_stays: "L1: ",
+    token_is_drawn_early: "L1: ",
+    expired_claim_is_confirmed: "L[13]: ",
     holder_is_overwritten: "L[13]: ",
     requirement_is_empty: "L2: ",
     release_deletes_any_holder: "L3: ",

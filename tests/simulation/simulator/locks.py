@@ -42,7 +42,7 @@ CONTENDERS = 4
 def for_locks(shape: Shape, world: World) -> Shape:
     """Lengthen the run, and often put the keys of the lock into several groups. In most runs clocks agree."""
     random = world.random("locks' shape")
-    bounds = random.sample([LOCK.queue, LOCK.ticket, KEYS[0]], random.randint(0, 3))
+    bounds = random.sample([LOCK.queue, LOCK.holder, KEYS[0]], random.randint(0, 3))
     layouts = [
         own._replace(bounds=[*bounds, *own.bounds], groups=[*random.choices(own.groups, k=len(bounds)), *own.groups])
         for own in shape.layouts
@@ -241,7 +241,8 @@ def _counted(value: bytes | None) -> tuple[int, int]:
 
 
 def _check_holders(history: list[Logged]) -> None:
-    if any(before.value and after.value for before, after in pairwise(history)):
+    ids = [op.value and op.value.split()[1] for op in history]
+    if any(before and after and before != after for before, after in pairwise(ids)):
         raise Violation(f"L1: a holder was overwritten: {history}")
     tokens = [grant.token for op in history if (grant := Grant.decode(op.value))]
     if tokens != sorted({*tokens}):
@@ -260,8 +261,8 @@ def _check_order(histories: dict[bytes, list[Logged]], time_of: Callable[[Logged
     places = {key: history for key, history in histories.items() if key.startswith(LOCK.queue)}
     by_id = {key.partition(b"-")[2]: key for key in places}
     for op in histories[LOCK.holder]:
-        if grant := Grant.decode(op.value):
-            own = by_id[grant.id]
+        if op.value and not Grant.decode(op.value):  # a claim
+            own = by_id[op.value.split()[1]]
             for key, history in places.items():
                 for put, end in pairwise(history) if key < own else ():
                     is_alive = put.kind == "put" and end.kind != "expire"

@@ -116,11 +116,11 @@ class SimulatedPort:
         entry: Entry = _raised(await pending)
         return entry
 
-    async def incr(self, key: bytes, ttl_ms: int) -> int:
+    async def incr(self, key: bytes, ttl_ms: int) -> Any:
         self._session.write(
             INCR, key, b"1", pending := Pending(), self.now_ns(), self.keyspace, "quorum", ttl_ms=ttl_ms
         )
-        return int(_raised(await pending).text)
+        return _raised(await pending)
 
     async def write(self, writes: Sequence[Write]) -> list[Any]:
         handles = [Pending() for _ in writes]
