@@ -90,7 +90,11 @@ async function execute(c) {
       return (await kv.refresh(key, c.revision, { ttl }), {});
     case "lock":
       try {
-        lock = await kv.lock(key.toString(), { ttl, signal, timeout: c.only_tries ? 0 : c.wait_ms });
+        lock = await kv.lock(key.toString(), {
+          ttl,
+          signal,
+          timeout: c.only_tries ? 0 : c.wait_ms,
+        });
       } catch (error) {
         if (error !== signal?.reason) throw error;
         return { error: "OUTCOME_UNKNOWN" };

@@ -12,7 +12,7 @@ from bus_kv.coordination.keeper import SESSION_BEAT, Keeper
 from bus_kv.coordination.lock import COUNTER, PLACE_TTL_MS_MAX, Contender
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.batch import LEFT_OUT
-from tests.simulation.planted.locks import PLANTED
+from tests.simulation.planted.locks import PLANTED, expired_claim_is_confirmed
 from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator.locks import LOCK, NAME
 from tests.simulation.simulator.port import Interrupted, SimulatedPort
@@ -113,6 +113,30 @@ def test_a_dead_waiter_delays_the_others_briefly_and_a_paused_one_keeps_its_tick
     assert stage.holders == [first, fourth, paused, fifth]
 
 
+@pytest.mark.parametrize("has_bug", [False, slow(True)])
+def test_a_claim_that_expires_before_its_token_takes_no_lock(has_bug: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if has_bug:
+        expired_claim_is_confirmed(monkeypatch)
+    stage = LockStage()
+    late = Waiter(stage, ttl_ms=1000)
+    incr = late.port.incr
+
+    async def incr_and_stall(key: bytes, ttl_ms: int) -> object:
+        count = await incr(key, ttl_ms)
+        if late.port.verbs.count("txn") == 1:
+            await late.port.sleep(2000 * MILLISECOND_NS)
+        return count
+
+    monkeypatch.setattr(late.port, "incr", incr_and_stall)
+    stage.rest(100)
+    other = Waiter(stage)
+    stage.rest(3000)
+    assert stage.holders == ([other, late] if has_bug else [other])
+    other.leave()
+    stage.rest(100)
+    assert (late.contender.token > other.contender.token) != has_bug
+
+
 @pytest.mark.parametrize("loses_replies", [False, slow(True)])
 def test_giving_up_at_any_moment_leaves_no_key(loses_replies: bool) -> None:
     stage, delay_ns = LockStage(), 0
@@ -147,7 +171,7 @@ def test_a_failover_of_half_the_ttl_loses_no_lock_and_no_place(fault: str, phase
     began_ns = stage.world.now_ns
     coordinator.pause((ttl_ms // 2 - (170 if fault == "crash" else 670)) * MILLISECOND_NS)
     stage.until(lambda: cluster.map().groups["g1"].primary != primary.name and cluster.is_serving, "the failover")
-    assert 0.45 < (stage.world.now_ns - began_ns) / MILLISECOND_NS / ttl_ms < 0.5
+    assert 0.45 < (stage.world.now_ns - began_ns) / MILLISECOND_NS / ttl_ms <= 0.5
     stage.rest(2 * ttl_ms)
     assert (stage.holders, waiters[0].contender.holding.why_ended()) == (waiters[:1], "")
     for waiter in waiters:

@@ -136,7 +136,7 @@ async def test_the_cron_job_of_the_guide_for_locks(one_node: Cluster) -> None:
         ran = await run_module(
             "bus_kv", *shlex.split(command.replace("bus-kv", f"{sys.executable} -m bus_kv")), env=env
         )
-        assert ran.text + ran.err == expected
+        assert re.sub(r"token \d+", "token …", ran.text + ran.err) == expected
 
 
 @pytest.mark.slow

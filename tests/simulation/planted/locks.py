@@ -1,4 +1,4 @@
-"""Bugs in locks and sessions. Each must make a checker of simulator/locks.py fail."""
+"""Bugs in locks and sessions. Each must make a checker of simulator/locks.py, or a story, fail."""
 
 from __future__ import annotations
 
@@ -73,7 +73,6 @@ def place_has_no_ttl(patch: pytest.MonkeyPatch) -> None:
 
 PLANTED: dict[Callable[[pytest.MonkeyPatch], None], str] = {
     token_is_drawn_early: "L1: ",
-    expired_claim_is_confirmed: "L[13]: ",
     holder_is_overwritten: "L[13]: ",
     requirement_is_empty: "L2: ",
     release_deletes_any_holder: "L3: ",
