@@ -214,7 +214,13 @@ class Dispatcher:
         def count(index: Index) -> None:
             reply(KeyCount(sum([index.sizes(*pair)[0] for pair in request.ranges.pairs])))
 
-        self._with_index(replica, request.ranges, count)
+        replica.store.held_reads.when_settled(
+            request.ranges,
+            "quorum",
+            self.node.now_ns + self.node.answer_within_ns // 4,  # a forced deletion waits for the count too
+            lambda: self._with_index(replica, request.ranges, count),
+            lambda failure: reply(Refused(failure.message)),
+        )
 
     def _on_middle(self, request: FindMiddle, reply: Reply[Middle]) -> None:
         """Find the token that halves a shard's keys or its load."""

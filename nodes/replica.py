@@ -34,7 +34,6 @@ from bus_kv.protocol.shard_map import Group, Member
 from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
 from nodes.kv.limits import WriteLimits
-from nodes.kv.locks import held_by_another
 from nodes.kv.ownership import outside
 from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
 from nodes.kv.scan import PageReader
@@ -322,29 +321,37 @@ class Replica:
         if isinstance(query, ImportRequest):
             self._import(request, query)
             return
-        on_page = partial(self._on_page, request, level, store.ranges.losses)
         if isinstance(query, HistoryRequest):
-            if store.ranges.served.has(query.key):
-                self._scans.history(query, on_page)
-            else:
-                request.respond(outside(self.id))
-            return
-        assert query.end is not None, "a range of tokens has an end"
-        wanted = Ranges.of([(query.start, query.end)])
-        if query.erase is not None:  # delete_prefix covers whatever the group has of the range
+            tokens = Ranges.of([(query.key, query.key + b"\0")])
+        else:
+            assert query.end is not None, "a range of tokens has an end"
+            tokens = Ranges.of([(query.start, query.end)])
+            if query.export or query.refreshed:  # they read at a cut, which has waited for its transactions (B2)
+                self._read_page(request, query, tokens)
+                return
+            level = level if query.erase is None else "quorum"  # a write waits at any level
+        read = partial(self._read_page, request, query, tokens)
+        store.held_reads.when_settled(tokens, level, request.deadline_ns, read, request.respond)
+
+    def _read_page(self, request: Request, query: HistoryRequest | ScanRequest, wanted: Ranges) -> None:
+        store, level = self.store, query.consistency or "quorum"
+        on_page = partial(self._on_page, request, level, store.ranges.losses)
+        if isinstance(query, ScanRequest) and query.erase is not None:  # it covers whatever the group has of the range
             wanted &= store.ranges.committed
         if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
             if wanted & store.ranges.imported and not store.flusher.is_awaited:
                 store.flusher.barrier(lambda: None)  # a restore has sent its last chunk
             request.respond(outside(self.id))
+        elif isinstance(query, HistoryRequest):
+            self._scans.history(query, on_page)
         elif query.export:
             self._scans.export(query, on_page)
         elif query.refreshed:
             on_page(store.at_cuts.page(query, store.sizes.page))
-        elif level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
-            request.respond(held_by_another())
         elif query.erase is not None:
             self._find_keys(request, query, wanted.pairs)
+        elif not request.is_for_watch and store.held_reads.holders(wanted, level):
+            self._query(request, query)  # a page shows one moment, so it waits for the newer holds too
         else:
             self._scans.scan(query, on_page, request.deadline_ns)
 
@@ -360,7 +367,7 @@ class Replica:
         if level != "one" and self._awaits_expiry(request, expires_at):
             return
         request.read_at = (*log.tail.base, self.store.ranges.committed_version)
-        if level == "quorum" and not request.needs_round and self._lease.covers_read(log.now_ns):
+        if level == "quorum" and not request.is_for_watch and self._lease.covers_read(log.now_ns):
             request.respond(page)
             return
         # The long deadline of a page is for the disk. The members get the usual time.

@@ -82,6 +82,8 @@ PURGED_ABSENT = 11
 """The outcome of a purge that found no record. One that found a record is DELETED."""
 OVER_QUOTA = 16
 """Only in the log: a quota has refused the operation, or its atomic batch."""
+CONFLICTED = 17
+"""Only in the log: a transaction over several groups was aborted, although none of its operations was refused."""
 
 APPLIED = (CREATED, REPLACED, DELETED, PURGED_ABSENT)
 """Outcomes that change a key or its history, and use a seq."""

@@ -32,6 +32,9 @@ QualifiedKey: TypeAlias = tuple[Id, bytes]
 NONE_LEFT = b"0"
 """The value that SETTLE returns when the group has no further hold of the attempt."""
 HOLD, SETTLE, COMMITTED, FORGET, ABORTED = "hold", "settle", "decided", "settled", "aborted"
+ABORTED_BY_CONFLICT, ABORTED_BY_QUOTA = "conflict", "quota"
+ABORT_CAUSES_FORMAT = 3
+"""The first format that has these two steps. Before it, every abort is ABORTED."""
 
 
 def written(batch: Batch, keyspaces: Sequence[str]) -> list[QualifiedKey]:
@@ -56,11 +59,12 @@ def fingerprint(request: DataRequest) -> bytes:
 
 
 class Step(NamedTuple):
-    """One step of two-phase commit. It is the value of a TXN_STEP operation or, for ABORTED, of an ABORT.
+    """One step of two-phase commit. It is the value of a TXN_STEP operation or, for an abort, of an ABORT.
 
     - HOLD, at a participant: store the rest of the batch and lock its keys.
     - COMMITTED, at home: this attempt has committed; its holds are not settled yet.
-    - ABORTED, at home: the transaction will never commit.
+    - ABORTED, at home: the transaction will never commit, because one of its conditions has failed.
+    - ABORTED_BY_QUOTA and ABORTED_BY_CONFLICT: the same because of a quota, and for any other reason.
     - SETTLE, at a participant: release the attempt's first hold, and apply its writes if `commit`.
     - FORGET, at home: all holds are settled, so drop the COMMITTED step.
 

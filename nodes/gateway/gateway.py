@@ -16,7 +16,7 @@ from typing import Any
 
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRequest
-from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, QuotaExceeded, ShardUnavailable, WrongShard
+from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, WrongShard
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import HEADERS_BYTES, BatchReply, split_batch
@@ -432,7 +432,7 @@ class Gateway(Router):
 
 def _respond_to_cancel(respond: Respond, result: OperationResult | BusKVError) -> None:
     """Translate the result of an ABORT. A refusal means that the request will never take effect."""
-    if isinstance(result, PreconditionFailed | QuotaExceeded):
+    if isinstance(result, BusKVError) and result.is_final:
         respond({"state": "cancelled"})
     else:
         respond(result if isinstance(result, BusKVError) else OperationResult(state="done") | result)

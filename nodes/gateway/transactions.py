@@ -74,6 +74,8 @@ NO_KEY = b"-"
 """Placeholder key of an operation that addresses a whole group."""
 FORGET_TIMER, RETRY_TIMER = "forget/", "retry/"
 """Timer names. The other timers are named after groups, whose ids contain no slash."""
+_ABORTS = {PreconditionFailed.code: t.ABORTED, QuotaExceeded.code: t.ABORTED_BY_QUOTA}
+"""The step that records a group's refusal. Any other refusal is recorded as a conflict."""
 
 
 @dataclass(slots=True)
@@ -286,7 +288,7 @@ class Transactions(TimedComponent):
         elif isinstance(failure, PreconditionFailed | QuotaExceeded):
             self._reply(attempt, failure)
             self._settle(attempt, commit=False)
-        elif failure.definite:  # the home group did not evaluate the batch
+        elif failure.definite:  # the abort finds out whether a CONFLICT is the stored decision
             self._record_refusal(attempt, failure, results[0], attempt.at_home)
             self._abort(attempt)
         else:
@@ -294,31 +296,31 @@ class Transactions(TimedComponent):
 
     def _abort(self, attempt: _Commit) -> None:
         """End an attempt that a group has refused."""
-        if isinstance(attempt.refusal, Overloaded):
-            # The transaction stays undecided, so the client can send the same request again.
+        assert attempt.refusal is not None
+        if isinstance(attempt.refusal, WrongShard | NoShard):
+            self._restart(attempt)
+        elif isinstance(attempt.refusal, Overloaded | RequestError):
+            # These do not depend on data. The transaction stays undecided, so a repeat is judged anew.
             self._reply(attempt, attempt.refusal)
             self._settle(attempt, commit=False)
-        elif isinstance(attempt.refusal, WrongShard | NoShard):
-            self._restart(attempt)
         else:
-            step = self._decision(attempt, t.ABORTED)
+            step = self._decision(attempt, _ABORTS.get(attempt.refusal.code, t.ABORTED_BY_CONFLICT))
             self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
 
     def _abort_unless_decided(self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]) -> None:
         """Query the decision. If there is none, the home group records an abort (T5).
 
-        `on_decision` gets the winner and the failure of the query, if any. The winner is the id of the committed
-        attempt, "" if that attempt is already settled, or None if the transaction is aborted.
+        `on_decision` gets a winner or a failure. The winner is the id of the committed attempt, or "" if that attempt
+        is already settled. A final failure is the recorded abort; any other is a failure of the query.
         """
 
         def on_results(results: list[OperationOutcome]) -> None:
-            failure = failure_of(results, 1)
-            if "code" not in results[0]:
-                on_decision((results[0].get("value") or b"").decode(), None)
-                return
-            on_decision(None, None if isinstance(failure, PreconditionFailed | QuotaExceeded) else failure)
+            winner = None if "code" in results[0] else (results[0].get("value") or b"").decode()
+            on_decision(winner, failure_of(results, 1))
 
-        assert step.kind == t.ABORTED, "T5: a query never commits"
+        assert step.kind in (*_ABORTS.values(), t.ABORTED_BY_CONFLICT), "T5: a query never commits"
+        if self._node.map.format < t.ABORT_CAUSES_FORMAT:
+            step = step._replace(kind=t.ABORTED)
         group, home = self._current_home(step)
         if home is None:
             step = step._replace(handed=self._node.map.handed(group[0]))
@@ -330,19 +332,20 @@ class Transactions(TimedComponent):
         if isinstance(failure, WrongShard | NoShard):
             self._restart(attempt)
             return
-        if failure is not None:
+        if failure is not None and not failure.is_final:
             self._reply(attempt, failure)  # recovery settles the holds
             return
         refusal = attempt.refusal
         assert refusal is not None
-        if winner is not None and not isinstance(refusal, RequestError):
+        if refusal.code not in _ABORTS:
+            reason = refusal.message.partition(";")[0]
+            refusal = Conflict(f"a group could not take part: {reason}; begin it again with a new request_id")
+        if failure is None:
             self._reply(attempt, {"results": [not_kept().to_body()] * len(attempt.results)})
-        elif isinstance(refusal, RequestError | PreconditionFailed | QuotaExceeded):
-            self._reply(attempt, refusal)
-        elif isinstance(refusal, Conflict):
-            self._reply(attempt, Conflict(refusal.message))  # no longer retriable
+        elif failure.code == refusal.code or self._node.map.format < t.ABORT_CAUSES_FORMAT:
+            self._reply(attempt, refusal)  # its message has the details
         else:
-            self._reply(attempt, Conflict(f"a group could not take part: {refusal.message}"))
+            self._reply(attempt, failure)  # an earlier abort stands (R6)
         self._settle(attempt, commit=winner == attempt.step.attempt)
 
     def _restart(self, attempt: _Commit) -> None:
@@ -449,7 +452,7 @@ class Transactions(TimedComponent):
         for hold in holds:
             if self._claim_if_idle(seen_ns, hold.step, HOLD_TIMEOUT_NS):
                 took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
-                step = hold.step._replace(kind=t.ABORTED, took_ms=took_ms)
+                step = hold.step._replace(kind=t.ABORTED_BY_CONFLICT, took_ms=took_ms)
                 self._abort_unless_decided(step, partial(self._on_recovered_decision, group, step))
         for step in decisions:
             if self._claim_if_idle(seen_ns, step, DECISION_TIMEOUT_NS):

@@ -104,26 +104,15 @@ class Feeds:
         if not log.is_active:
             respond(NotPrimary(f"this node is not the primary of group {read.group}"))
             return
-        if ranges - replica.store.ranges.served:
-            respond(outside(read.group))
-            return
         if log.waiting_count > self._node.knobs.calls_max:
             respond(Overloaded(f"group {read.group} has too many requests"))
             return
         deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         if read.values and read.segments[0].point is None:
             _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
-            return
-        now: Point = (*log.tail.base, replica.store.ranges.committed_version)
-        segments = [Segment(start, end, now) for start, end, _ in read.segments]
-        result: KeyChanges | BusKVError = KeyChanges([], segments, 0)
-        if points := points_of(read.segments):
-            # A range that was created again may be in a group with a lower epoch.
-            checked, reason = checked_points(read, replica.store.flusher.end)
-            if max(points)[:2] > now[:2] and reason != RECREATED:
-                reason = FOREIGN
-            result = lost_changes(read, checked, reason) if reason else outside(read.group)
-        log.reply_when_confirmed("quorum", deadline_ns, respond, result, log.applied_seq)
+        else:
+            confirm = partial(_read_position, replica, read, deadline_ns, respond)
+            replica.store.held_reads.when_settled(ranges, "quorum", deadline_ns, confirm, respond)
 
     # ---- waiting ----
 
@@ -181,6 +170,23 @@ class Feeds:
             waiter.reply(Woken(waiter.quiet))
 
 
+def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Respond) -> None:
+    """Reply with the primary's confirmed position, or with the changes that the points of the read have lost."""
+    if tokens_of(read) - replica.store.ranges.served:
+        respond(outside(read.group))
+        return
+    now: Point = (*replica.log.tail.base, replica.store.ranges.committed_version)
+    segments = [Segment(start, end, now) for start, end, _ in read.segments]
+    result: KeyChanges | BusKVError = KeyChanges([], segments, 0)
+    if points := points_of(read.segments):
+        # A range that was created again may be in a group with a lower epoch.
+        checked, reason = checked_points(read, replica.store.flusher.end)
+        if max(points)[:2] > now[:2] and reason != RECREATED:
+            reason = FOREIGN
+        result = lost_changes(read, checked, reason) if reason else outside(read.group)
+    replica.log.reply_when_confirmed("quorum", deadline_ns, respond, result, replica.log.applied_seq)
+
+
 def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
     """Scan a page of the first segment at QUORUM. The tokens of the page get the position at which it was read."""
 
@@ -206,7 +212,7 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
     if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):
         scan.keys = read.keys
     request = Request.for_query(scan, replica.log.group.epoch, deadline_ns, on_page)
-    request.needs_round = True
+    request.is_for_watch = True
     replica.submit(request)
 
 

@@ -130,10 +130,6 @@ class LockTable:
     def holds_key(self, key: bytes) -> bool:
         return key in self.writers or key in self._readers
 
-    def has_writes_in(self, start: bytes, end: bytes | None) -> bool:
-        """Return whether a key in [start, end) is held for writing."""
-        return any(start <= key and (end is None or key < end) for key in self.writers)
-
     def count(self, attempt: str) -> int:
         """Return the number of the attempt's holds."""
         return sum([holder == attempt for holder, _ in self.holds])
@@ -186,9 +182,9 @@ class Locks:
             step = t.step_of(batch, 0)
             blocked = self.end.blocked(batch, step.attempt) if step.kind == t.HOLD else []
             return self._conflict(batch, blocked, step.attempt) if blocked else None
-        if batch.is_read and not batch.atomic:
-            return None  # see `blocked_reads`
-        blocked = (self.committed if batch.is_read else self.end).blocked(batch)
+        if batch.is_read:
+            return None  # see `HeldReads`
+        blocked = self.end.blocked(batch)
         if not blocked or batch.is_bundle or (not batch.atomic and len(blocked) < len(batch)):
             return None  # the evaluator skips only the blocked operations
         has_holds = batch.kinds[1:2] == bytes([b.TXN_STEP])
@@ -227,10 +223,6 @@ class Locks:
         whole.client, whole.consistency = batch.client, batch.consistency
         whole.numbers, whole.indexes = [batch.numbers[0]] * len(whole), [*range(len(whole))]
         return whole
-
-    def blocked_reads(self, batch: Batch) -> list[int]:
-        """Return the indexes of the gets that must wait for a held write. Gets at ONE never wait (T6)."""
-        return self.committed.blocked(batch) if batch.consistency != "one" else []
 
     def complete_ns(self, batch: Batch) -> int:
         """Return a time at which no held write to these keys had committed, or 0 if unknown. It dates a read at ONE."""

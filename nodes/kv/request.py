@@ -53,8 +53,8 @@ class Request(Struct):
     """The group's last hand-over in the sender's map, if the request is about all keys of the group."""
     trace: str = ""
     """The trace context. Empty if the request is not traced."""
-    needs_round: bool = False
-    """Whether a page must not rely on the read lease, because a watch continues from it (RL6)."""
+    is_for_watch: bool = False
+    """Whether a watch continues from the page. It must not rely on the lease (RL6), and need not show one moment."""
     is_checked: bool = False
     """Whether this node has built the batch from validated requests."""
     is_impatient: bool = False

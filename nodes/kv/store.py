@@ -44,10 +44,11 @@ from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange,
 from nodes.kv import write
 from nodes.kv.dedup import DedupWindow, DiskRuns, FirstResult, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
+from nodes.kv.held_reads import HeldReads
 from nodes.kv.imports import Imports, import_record, read_import
 from nodes.kv.indexer import Indexer
 from nodes.kv.limits import WriteLimits
-from nodes.kv.locks import Locks
+from nodes.kv.locks import Locks, held_by_another
 from nodes.kv.ownership import (
     KeySample,
     Ownership,
@@ -170,6 +171,7 @@ class Store:
         self.limits: WriteLimits | None = None
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
+        self.held_reads = HeldReads(self.locks, knobs.calls_max)
         self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
         self.loader = Loader(group, self.table, query_disk)
         self.indexer = Indexer(group, self.table, self.ranges, self.flusher, knobs, query_disk, clock)
@@ -244,6 +246,10 @@ class Store:
         if len(self._parked) > self.knobs.calls_max:
             request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
             return
+        blocked = self.held_reads.blocked_gets(batch) if self.locks.committed.holds else []
+        if blocked and batch.atomic:
+            request.respond(held_by_another())
+            return
         records, is_hot = self._committed(batch.keys)
         if not is_hot and (cold := self._cold(request, batch, records)):
             if request.is_impatient:
@@ -253,12 +259,11 @@ class Store:
             return
         self.operations += len(records)
         self.key_sample.add(batch.keys)
-        on_reply(self._read(batch, records), False)
+        on_reply(self._read(batch, records, blocked), False)
 
-    def _read(self, batch: Batch, records: list[Known | None]) -> BatchReply:
+    def _read(self, batch: Batch, records: list[Known | None], blocked: list[int]) -> BatchReply:
         """Build the reply to gets. Expired records count as absent."""
         is_version, last_delete = batch.kinds[0] == b.GET_VERSION, self._last_delete
-        blocked = self.locks.blocked_reads(batch) if self.locks.committed.holds else []
         if not is_version:
             # Assume that nothing has expired, so that records without a TTL cost no check.
             reply = get_reply(batch, records, blocked, self.sizes.entry, last_delete)
@@ -513,6 +518,7 @@ class Store:
         self._uncommitted.clear()
         self._has_written = False
         self._fail_parked([*self._parked], self.unavailable(reason))
+        self.held_reads.fail_all(self.unavailable(reason))
 
     # ---- step 4: flush, and other background work ----
 
@@ -539,11 +545,14 @@ class Store:
 
     def next_deadline_ns(self) -> int:
         parked_ns = min(map(_deadline_of, self._parked), default=NEVER_NS)
-        return min(parked_ns, self.flusher.next_ns(), self.indexer.retry_ns, self.at_cuts.next_ns)
+        held_ns = self.held_reads.next_ns(self._clock()) if self.held_reads.waiting else NEVER_NS
+        return min(parked_ns, held_ns, self.flusher.next_ns(), self.indexer.retry_ns, self.at_cuts.next_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         if late := [p for p in self._parked if p.request.deadline_ns <= now_ns]:
             self._fail_parked(late, self.unavailable("its disk does not respond"))
+        if self.held_reads.waiting:
+            self.held_reads.on_deadline(now_ns)
         if self.indexer.retry_ns <= now_ns:
             self.indexer.read_on()
         if self.at_cuts.next_ns <= now_ns:
@@ -652,7 +661,7 @@ class Store:
 
     @property
     def is_waiting(self) -> bool:
-        return bool(self._parked)
+        return bool(self._parked or self.held_reads.waiting)
 
     # ---- expiry ----
 

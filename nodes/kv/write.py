@@ -15,6 +15,8 @@ from msgspec import Struct
 from bus_kv.core.disk import INLINE_BYTES_MAX, Record, Unread
 from bus_kv.errors import (
     BusKVError,
+    Conflict,
+    DataError,
     ErrorBody,
     MalformedRequest,
     OutcomeUnknown,
@@ -29,7 +31,7 @@ from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Command, Content
 from bus_kv.protocol.logged import LoggedBatch, applied_count
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
+from bus_kv.protocol.transactions import ABORTED_BY_CONFLICT, ABORTED_BY_QUOTA, HOLD, SETTLE, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.limits import WriteLimits
 from nodes.kv.locks import LockTable, head_count, held_by_another
@@ -41,6 +43,15 @@ SETTLE_BYTES = KEY_BYTES_MAX + 1024
 
 _NO_WRITE = (b.DELETE_PREFIX, b.CHECK, b.DECIDE, b.ABORT, b.TXN_STEP)
 """Operations that neither read a value nor change a key. The outcome MISSING means that they succeeded."""
+
+_REFUSALS: dict[int, tuple[type[DataError], str]] = {
+    b.REFUSED: (PreconditionFailed, "the request was refused the first time; read the key again"),
+    b.UNDONE: (PreconditionFailed, "the request was refused the first time; read the key again"),
+    b.OVER_QUOTA: (QuotaExceeded, "the keyspace was above its quota; make room, and use a new request_id"),
+    b.CONFLICTED: (Conflict, "the transaction was aborted; begin it again with a new request_id"),
+}
+"""The outcomes of the refusals that are decisions, each with its error and the message for a repeat (R6)."""
+_ABORT_OUTCOMES = {ABORTED_BY_CONFLICT: b.CONFLICTED, ABORTED_BY_QUOTA: b.OVER_QUOTA}
 
 
 class Evaluation(Struct):
@@ -221,7 +232,10 @@ class Evaluator:
 
     def _evaluate_no_write(self, i: int, kind: int) -> None:
         if kind == b.ABORT:
-            self._refuse(i, PreconditionFailed("the transaction was aborted; begin it again"))
+            has_step = self.batch.kinds == bytes([b.DECIDE, b.ABORT]) and any(self.batch.values[1:])
+            self.logged[i] = _ABORT_OUTCOMES.get(step_of(self.batch, i).kind if has_step else "", b.REFUSED)
+            error, _ = _REFUSALS[self.logged[i]]
+            self._fail([i], error("the transaction was aborted; begin it again"))
         elif kind != b.CHECK or self._check_condition(i, self._latest(self.batch.keys[i])):
             self.outcomes[i] = self.logged[i] = b.MISSING
 
@@ -294,6 +308,7 @@ class Evaluator:
         """Leave the operations from `i` on unevaluated, because they do not fit."""
         rest = range(i, len(self.batch))
         if self.batch.atomic:
+            self.logged[i] = b.REPEATED if self.seen else b.REFUSED
             self._fail([i], PreconditionFailed("the values are too large for one atomic batch"))
         elif not self.batch.indexes:  # independent requests, which the router sends again
             self.outcomes[i:] = bytes([b.UNANSWERED]) * len(rest)
@@ -363,17 +378,18 @@ class Evaluator:
                 self._reset(txn, b.UNANSWERED, b.REPEATED)
 
     def _undo(self, operations: range) -> None:
-        """Fail all operations of an atomic batch because one of them was refused."""
+        """Fail all operations of an atomic batch with the code of the first one that was refused."""
         cause = next(i for i in operations if i in self.failures)
         index = cause - operations.start - head_count(self.batch.kinds[operations.start :])
-        if self.logged[cause] == b.OVER_QUOTA:  # a repeat of any of the operations must name the quota too
-            self._fail(operations, QuotaExceeded(self.failures[cause].get("message", ""), cause=index))
-            self._reset(operations, b.REFUSED, b.OVER_QUOTA)
+        if self.logged[cause] != b.REFUSED:  # all log its outcome, so a refusal that is no decision leaves no trace
+            refusal = from_body({**self.failures[cause], "cause": index})
+            self._reset(operations, b.REFUSED, self.logged[cause])
+            self._fail(operations, refusal)
             return
         failure = PreconditionFailed(
             f"operation {index} of the atomic batch was refused; nothing was written", cause=index
         )
-        self._fail([i for i in operations if i not in self.failures], failure)
+        self._fail([i for i in operations if self.logged[i] != b.REFUSED], failure)
         self._reset(operations, b.REFUSED, b.UNDONE)
         self.logged[cause] = b.REFUSED
 
@@ -409,12 +425,9 @@ class Evaluator:
             is_cancelled = first.digest == b.digests(Batch(bytes([b.ABORT]), [batch.keys[i]]))
             message = "the request was cancelled; send it under a new request_id"
             self._fail([i], PreconditionFailed(message) if is_cancelled else _id_reused(batch, i))
-        elif first.outcome in (b.REFUSED, b.UNDONE):
-            message = "the request was refused the first time; read the key again"
-            self._fail([i], PreconditionFailed(message))
-        elif first.outcome == b.OVER_QUOTA:
-            message = "the keyspace was above its quota the first time; make room, and use a new request_id"
-            self._fail([i], QuotaExceeded(message))
+        elif first.outcome in _REFUSALS:
+            error, message = _REFUSALS[first.outcome]
+            self._fail([i], error(message))
         elif first.outcome in b.APPLIED and batch.kinds[i] in RETURNS_VALUE and first.returned is None:
             message = "the request was applied, but its result may have been purged since; read the key"
             self._fail([i], OutcomeUnknown(message, retriable=False))

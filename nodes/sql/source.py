@@ -6,7 +6,7 @@ on this node's roles nor on the map. The state bounds and expires the transactio
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from bus_kv.core.disk import BeginRead, EndRead, Failed, ReadChunk, ScanChunk
@@ -21,8 +21,6 @@ from nodes.context import Context, TimedComponent
 from nodes.replica import Replica
 
 BEGINNING_MAX = 256
-POLL_NS = 5 * MILLISECOND_NS
-"""Interval at which the primary checks whether the holds that a query waits for are settled."""
 CHUNK_BYTES = 256 << 10
 """Size of a chunk on the bus. It is small because replication shares the connection."""
 LOCAL_CHUNK_BYTES = 2 << 20
@@ -40,8 +38,6 @@ class _Beginning:
     deadline_ns: int
     unflushed: int
     """The number of groups that are not ready."""
-    held: list[tuple[Replica, set[str]]] = field(default_factory=list)
-    """The groups that wait for transactions, with the attempts that held keys when the group was confirmed."""
 
 
 class SqlSource(TimedComponent):
@@ -49,7 +45,7 @@ class SqlSource(TimedComponent):
         super().__init__(node)
         self._beginning: dict[str, _Beginning] = {}
 
-    # ---- beginning: confirm the epoch, wait for holds, flush ----
+    # ---- beginning: wait for holds, confirm the epoch, flush ----
 
     def on_begin(self, request: SqlBegin, reply: Reply[SqlBegun]) -> None:
         node, id, groups = self._node, request.read, request.groups
@@ -68,41 +64,26 @@ class SqlSource(TimedComponent):
         deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
         self.timers.start(id, deadline_ns)
-        for replica in replicas:  # make sure that no later epoch has begun (R5)
-            log, on_confirmed = replica.log, partial(self._on_confirmed, read, replica)
-            log.reply_when_confirmed("quorum", deadline_ns, on_confirmed, None, log.applied_seq)
+        for replica in replicas:
+            confirm, fail = partial(self._confirm, read, replica), partial(self._on_confirmed, read, replica)
+            replica.store.held_reads.when_settled(Ranges.of([request.settled]), "quorum", deadline_ns, confirm, fail)
+
+    def _confirm(self, read: _Beginning, replica: Replica) -> None:
+        """Make sure that no later epoch has begun (R5)."""
+        log, on_confirmed = replica.log, partial(self._on_confirmed, read, replica)
+        log.reply_when_confirmed("quorum", read.deadline_ns, on_confirmed, None, log.applied_seq)
 
     def _on_confirmed(self, read: _Beginning, replica: Replica, error: BusKVError | None) -> None:
         if not self._is_waiting(read):
             return
-        if error is not None:
-            self._refuse(read, error.message.partition(";")[0])
-            return
-        # A transaction is acknowledged before its participants apply it (T6).
-        start, end = read.request.settled
-        writers = replica.store.locks.committed.writers
-        attempts = {attempt for token, attempt in writers.items() if start <= token < end}
-        if not attempts:
+        if error is None:
             replica.store.flusher.barrier(partial(self._on_flushed, read))
-            return
-        read.held.append((replica, attempts))
-        self.timers.start(read.request.read, self._node.now_ns + POLL_NS)
+        else:
+            self._refuse(read, error.message.partition(";")[0])
 
     def on_deadline(self, now_ns: int) -> None:
         for id in self.timers.pop_due(now_ns):
-            read = self._beginning[id]
-            if now_ns >= read.deadline_ns:
-                cause = "an undecided transaction holds keys" if read.held else "its flush is slow"
-                self._refuse(read, cause)
-                continue
-            self.timers.start(id, now_ns + POLL_NS)
-            held, read.held = read.held, []
-            for replica, attempts in held:
-                self._node.replicas.try_use(replica.id)  # apply committed entries first
-                if attempts.isdisjoint(replica.store.locks.committed.writers.values()):
-                    replica.store.flusher.barrier(partial(self._on_flushed, read))
-                else:
-                    read.held.append((replica, attempts))
+            self._refuse(self._beginning[id], "its flush is slow")
 
     def _on_flushed(self, read: _Beginning) -> None:
         read.unflushed -= 1

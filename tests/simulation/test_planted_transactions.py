@@ -7,8 +7,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.protocol import batch as b
+from bus_kv.protocol import transactions as t
+from bus_kv.protocol.requests import HistoryRequest, ScanRequest
+from bus_kv.protocol.watch import Read
 from nodes.gateway.read_transactions import ReadOnlyTransactions
 from nodes.gateway.transactions import Transactions
+from nodes.kv import write
+from nodes.kv.held_reads import HeldReads
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.write import Evaluator
 from tests.simulation.planted.search import expect_violation
@@ -26,9 +31,42 @@ def holds_do_not_block_writes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def reads_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """A read does not wait for a committed transaction that holds its key."""
-    monkeypatch.setattr(Locks, "blocked_reads", lambda self, batch: [])
+    monkeypatch.setattr(HeldReads, "blocked_gets", lambda self, batch: [])
     # Delay the settling of holds.
     monkeypatch.setattr(Transactions, "_settle", lambda self, run, *, commit: None)
+
+
+def _passes_holds(monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
+    """Let the reads of one type of request skip the wait."""
+    when_settled = HeldReads.when_settled
+
+    def skip(self: HeldReads, tokens: Any, level: str, deadline_ns: int, read: Any, fail: Any) -> None:
+        is_chosen = kind in map(type, getattr(read, "args", ()))
+        when_settled(self, tokens, "one" if is_chosen else level, deadline_ns, read, fail)
+
+    monkeypatch.setattr(HeldReads, "when_settled", skip)
+
+
+def history_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    _passes_holds(monkeypatch, HistoryRequest)
+
+
+def start_of_a_watch_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    _passes_holds(monkeypatch, Read)
+
+
+def values_of_a_watch_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    _passes_holds(monkeypatch, ScanRequest)
+
+
+def conflict_repeated_as_a_failed_condition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An abort is logged without its cause, and each attempt replies with the refusal that it has met itself."""
+    monkeypatch.setattr(t, "ABORT_CAUSES_FORMAT", 1000)
+
+
+def failed_condition_repeated_as_a_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The repeat of a single write gets the wrong code."""
+    monkeypatch.setitem(write._REFUSALS, b.REFUSED, write._REFUSALS[b.CONFLICTED])
 
 
 def only_the_home_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,6 +133,11 @@ def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (holds_do_not_block_writes, "liveness|linearizability|transaction|is not in the log"),
         (reads_do_not_wait, "linearizability|transactions: "),
+        (history_does_not_wait, "T6: a history misses"),
+        (start_of_a_watch_does_not_wait, "T6: a watch misses"),
+        (values_of_a_watch_do_not_wait, "T6: a watch with values misses"),
+        (conflict_repeated_as_a_failed_condition, "R6: a repeat got PRECONDITION_FAILED after CONFLICT"),
+        (failed_condition_repeated_as_a_conflict, "R6: a repeat got CONFLICT after PRECONDITION_FAILED"),
         (only_the_home_group_applies, "transaction"),
         (holds_lost_in_a_restart, "liveness|transaction|is not in the log"),
         (reads_are_not_checked, "transactions: "),

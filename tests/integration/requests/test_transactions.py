@@ -12,7 +12,7 @@ import pytest_asyncio
 from bus_kv.errors import BusKVError, Conflict, KeyspaceUnknown, MalformedRequest, ValueTooLarge, from_body
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
-from tests.support.cluster import cluster_on
+from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
@@ -251,3 +251,49 @@ async def test_another_transaction_under_a_used_request_id_is_refused(db: Client
         assert isinstance(refusal, MalformedRequest), refusal
     await db.call(verb, request)
     assert [entry.text for entry in await db.get_many(keys)] == ["1", "1"]
+
+
+@pytest.mark.parametrize("way", ["history", "watch", "mirror", "count", "sql"])
+async def test_a_read_sees_a_transaction_as_soon_as_it_is_acknowledged(db: Client, way: str) -> None:
+    """The key is not in the home group, so its write is applied after the reply."""
+
+    async def write(tx: Transaction) -> None:
+        tx.put("a/acknowledged", "new")
+        tx.put(key, "new")
+
+    async with db.keyspace("default").mirror(f"z/{way}/") as mirror:
+        for number in range(1 if way == "sql" else 5):
+            key = f"z/{way}/{number}"
+            await db.run(write, timeout_s=DEADLINE_S)
+            if way == "history":
+                assert (await db.call("history", {"key": key}))["versions"]
+            elif way == "watch":
+                watch = await db.watch(key=key)
+                await db.put(key, "later")
+                assert (await anext(watch)).text == "later"
+            elif way == "mirror":
+                await mirror.sync(DEADLINE_S)
+                assert key in mirror
+            elif way == "count":
+                assert await db.count(prefix=key) == 1
+            else:
+                assert (await db.sql(f"SELECT key FROM kv WHERE key_text = '{key}'")).rows
+
+
+async def test_an_atomic_batch_that_met_another_one_is_repeated_with_conflict(db: Client) -> None:
+    if len((await db.map()).groups) == 1:
+        pytest.skip("only atomic batches over several groups conflict")
+    operations = [{"op": "put", "key": key, "value": "v"} for key in ("a/contended", "z/contended")]
+
+    async def codes(id: str) -> list[str | None]:
+        reply = await db.call("batch", {"ops": operations, "atomic": True, "request_id": id})
+        return [result.get("code") for result in reply["results"]]
+
+    async def has_repeated_a_conflict() -> bool:
+        ids = [db.new_request_id() for _ in range(6)]
+        firsts = await asyncio.gather(*map(codes, ids))
+        aborted = [id for id, first in zip(ids, firsts, strict=True) if "CONFLICT" in first]
+        assert [await codes(id) for id in aborted] == [["CONFLICT"] * 2] * len(aborted)
+        return bool(aborted)
+
+    await until(has_repeated_a_conflict)

@@ -105,13 +105,13 @@ STEP = t.Step(
 
 def samples(format: int) -> dict[str, Sample]:
     """Return a sample of everything that is stored or sent in this format. Add what a new format adds."""
-    return {**_entries(), **_positional(), **_maps(format), **_heartbeats()}
+    return {**_entries(format), **_positional(), **_maps(format), **_heartbeats()}
 
 
 # ---- the log ----
 
 
-def _entries() -> dict[str, Sample]:
+def _entries(format: int) -> dict[str, Sample]:
     done, new, gone = b.ABSENT, b.CREATED, b.DELETED
     decided = STEP._replace(kind=t.COMMITTED).encode()
     writes = {
@@ -137,6 +137,10 @@ def _entries() -> dict[str, Sample]:
         "refresh": _write([(b.REFRESH, None, b.REFRESHED)], conditions={0: (5, 6)}, ttls_ms={0: 1000}),
         "purge": _write([(b.PURGE, None, gone), (b.PURGE, None, b.PURGED_ABSENT)]),
     }
+    if format >= t.ABORT_CAUSES_FORMAT:
+        for cause, outcome in ((t.ABORTED_BY_CONFLICT, b.CONFLICTED), (t.ABORTED_BY_QUOTA, b.OVER_QUOTA)):
+            step = STEP._replace(kind=cause).encode()
+            writes[f"abort by {cause}"] = _write([(b.DECIDE, None, outcome), (b.ABORT, step, outcome)], atomic=True)
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()

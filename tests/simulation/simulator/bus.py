@@ -43,6 +43,7 @@ class Bus:
         self._subscriptions: dict[str, list[Subscription]] = {}
         """Subscriptions by pattern."""
         self._last_delivery_ns: dict[tuple[str, str], int] = {}
+        self._listeners: dict[str, Callable[[bytes], None]] = {}
         self.loss = 0.0
         """Chance that a delivery is lost."""
         self.slowness = 0.0
@@ -70,12 +71,20 @@ class Bus:
         for listening in self._subscriptions.values():
             listening[:] = [s for s in listening if s.process is not process]
 
+    def request(self, sender: Process, subject: str, body: bytes, on_reply: Callable[[bytes], None]) -> None:
+        """Publish for a checker, which sees every reply as it is sent."""
+        inbox = f"_INBOX.checker.0.{len(self._listeners)}"
+        self._listeners[inbox] = on_reply
+        self.publish(sender, subject, body, inbox, reports_no_responders=False)
+
     def publish(
         self, sender: Process, subject: str, body: bytes, reply: str = "", reports_no_responders: bool = True
     ) -> None:
         self._world.note(sender.name, f"-> {subject}", body)
         if len(body) > MAX_PAYLOAD_BYTES:
             raise Violation(f"{sender.name} sends {len(body)} bytes to {subject}: no server takes them")
+        if subject in self._listeners:
+            return self._listeners[subject](body)
         if sender.cut_out:
             return
         if subject.startswith("_INBOX."):

@@ -40,6 +40,7 @@ from tests.simulation.simulator.bus import MAX_PAYLOAD_BYTES, Bus
 from tests.simulation.simulator.checkers import CLOCKS_MS_MAX, check_cache, check_no_work_left
 from tests.simulation.simulator.disk import Disk, Image, LogEnd
 from tests.simulation.simulator.process import Process
+from tests.simulation.simulator.repeats import Repeats
 from tests.simulation.simulator.store import Store
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, Violation, World
 from tests.support.maps import EMPTY_MAP, a_group, a_map, a_shard, nodes_of
@@ -62,6 +63,7 @@ class Cluster:
     def __init__(self, world: World, shape: Shape) -> None:
         self.world, self.shape = world, shape
         self.bus, self.store = Bus(world, shape.haste), Store(world, shape.haste)
+        self.repeats = Repeats(self)
         self.subjects = Subjects("sim")
         self.peers: dict[str, Process] = {}
         self.nodes = [self._process(f"n{i + 1}", True) for i in range(shape.nodes)]

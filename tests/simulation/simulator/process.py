@@ -11,6 +11,7 @@ from bus_kv.core.disk import (
     DiscardedRead,
     Drop,
     Flush,
+    HistoryOf,
     KeptVersions,
     KeysIn,
     Load,
@@ -278,6 +279,7 @@ class Process:
                 | Lookup()
                 | ChangesRead()
                 | KeptVersions()
+                | HistoryOf()
                 | KeysIn()
                 | RequestsOf()
                 | Load()

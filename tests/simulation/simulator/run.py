@@ -158,6 +158,7 @@ def _run(
         regions.heal()
     disaster = Disaster(cluster, faults)
     if has_disaster:
+        cluster.repeats.stopped = True  # it loses refusals, so their repeats would take effect
         disaster.strike(clients, history, deletions)
         clients.append(Workload(world, cluster, "later", 5, history))
         disaster.recover()
@@ -167,7 +168,7 @@ def _run(
         disaster.recover_minority()
     spare.has_ended = deletions.has_ended = True
     world.run_until(world.now_ns + (SECOND_NS if has_cuts else CALM_NS // shape.haste))
-    cuts.stopped = refreshes.stopped = True
+    cuts.stopped = refreshes.stopped = cluster.repeats.stopped = True
     for client in clients:
         client.stopped = True
     upgrading.complete(world.now_ns + LIVENESS_NS)
@@ -269,6 +270,7 @@ def _check_transactions(cluster: Cluster, transactions: Transactions, log: list[
     wrong = check_transactions(ledger.history)
     if wrong:
         raise Violation(f"transactions: {wrong[0]}")
+    transactions.check_probes(log)
 
 
 def _check_member(cluster: Cluster, node: str, group: str, replay: Replay) -> None:

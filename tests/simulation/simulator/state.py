@@ -16,6 +16,7 @@ from bus_kv.core.disk import (
     Failed,
     Flush,
     Flushed,
+    HistoryOf,
     KeptVersions,
     KeyPage,
     KeysIn,
@@ -43,7 +44,7 @@ from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Vio
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from bus_kv.core.disk import ChangeRow, ClientRow, Record, RecordRow
+    from bus_kv.core.disk import ChangeRow, ClientRow, Record, RecordRow, VersionRow
     from bus_kv.protocol.logged import LoggedBatch
     from tests.simulation.simulator.disk import Disk
     from tests.simulation.simulator.world import World
@@ -217,7 +218,17 @@ class Group:
                 return query.answer([row[:2] for row in self.oplog if row[:2] in query.versions])
             case ChangesRead():
                 return query.answer(self._changes(query))
+            case HistoryOf():
+                return query.answer(self._history(query))
         raise NotImplementedError(query)
+
+    def _history(self, query: HistoryOf) -> list[VersionRow]:
+        rows: list[VersionRow] = [
+            (epoch, seq, b.KIND_NAMES[kind], value, time_ms, b.shown_client(client), number)
+            for epoch, seq, kind, token, value, client, number, _, time_ms, *_ in self.oplog
+            if token == query.key and (query.before is None or (epoch, seq) < query.before)
+        ]
+        return sorted(rows, reverse=True)[: query.limit]
 
     def _changes(self, query: ChangesRead) -> OplogPage:
         start, end = query.keys

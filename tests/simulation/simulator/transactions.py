@@ -6,16 +6,16 @@ Its workers are generators. Each yields a function that sends a request, and rec
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.watch import Cursor, point_at
 from tests.chaos.history import Outcome
 from tests.chaos.transactions import Ledger
 from tests.simulation.simulator.shape import KEYS
-from tests.simulation.simulator.world import MILLISECOND_NS
+from tests.simulation.simulator.world import MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from bus_kv.client.results import Entry
     from tests.chaos.cycles import Transaction
     from tests.simulation.simulator.cluster import Cluster
+    from tests.simulation.simulator.logs import Logged
 
     Send: TypeAlias = Callable[[Any, int], Any]
     """Sends a request, given a handle and the time."""
@@ -36,6 +37,17 @@ LATE_MS = (5, 100, 1000)
 """Choices for the maximum delay of a duplicate."""
 
 
+class Probe(NamedTuple):
+    """A history, or the start of a watch, that was requested as soon as a write of its key was acknowledged."""
+
+    kind: str
+    token: bytes
+    replaced: b.Version
+    """The version that the transaction had read."""
+    value: bytes
+    reply: dict[str, Any]
+
+
 class Transactions:
     def __init__(self, cluster: Cluster) -> None:
         self._world, self._cluster = cluster.world, cluster
@@ -43,6 +55,7 @@ class Transactions:
         lists, accounts = [[key + end for key in random.sample(KEYS, 3)] for end in (b"+", b"$")]
         self.ledger = Ledger(random, lists, accounts)
         self.open = 0
+        self._probes: list[Probe] = []
         lasting = [name for name in cluster.shape.keyspaces if name != cluster.shape.doomed]
         self.keyspaces = {key: random.choice(lasting or ["default"]) for key in self.ledger.keys}
         self.stopped = random.random() >= SHARE or not lasting
@@ -102,6 +115,28 @@ class Transactions:
             key = self._random.choice(KEYS) + b"!"
             operations.append({"op": "put", "keyspace": doomed, "key": key, "value": b"!"})
         yield from self._commit(txn, entries, operations)
+        if txn.outcome is Outcome.DONE:
+            key, value = self._random.choice([*dict(writes).items()])
+            yield from self._probe(key, entries[key].version or (0, 0), value)
+
+    def _probe(self, key: bytes, replaced: b.Version, value: bytes) -> Work:
+        kind = self._random.choice(["history", "watch", "watch with values"])
+        verb, fields = ("history", {"limit": 3}) if kind == "history" else ("changes", {"values": kind != "watch"})
+        reply = yield partial(self._session.call, verb, self._key_fields(key) | fields)
+        if isinstance(reply, dict):
+            self._probes.append(Probe(kind, self._cluster.token_of(key, self.keyspaces[key]), replaced, value, reply))
+
+    def check_probes(self, log: list[Logged]) -> None:
+        """Check that each probe shows the log up to its transaction's write, or further (T6, W4)."""
+        for kind, token, replaced, value, reply in self._probes:
+            writes = sorted([(op.version, op.value) for op in log if op.key == token])
+            shown = [((*item["version"],), item["value"]) for item in reply.get("versions", reply.get("changes"))]
+            reached = shown[0][0] if shown else (0, 0)
+            if kind == "watch":
+                reached = (point_at(Cursor.decode(reply["cursor"]).segments, token) or reached)[:2]
+            known = [write for write in reversed(writes) if write[0] <= reached]
+            if shown != known[: len(shown)] or not any(at > replaced and own == value for at, own in known):
+                raise Violation(f"T6: a {kind} misses the transaction that wrote {value!r} to {token!r}: {reply}")
 
     def _snapshot(self) -> Work:
         """Read a consistent snapshot of all keys."""
@@ -136,10 +171,11 @@ class Transactions:
         is_copied = self._random.random() < 0.3
         if is_copied:
             latest_ms = self._random.choice(LATE_MS) // self._cluster.shape.haste
-            subject, body = self._cluster.subjects.verb("txn"), encode_cbor(fields)
-            copy = partial(self._cluster.bus.publish, self._process, subject, body)
+            copy = partial(self._cluster.repeats.send, self._process, self._cluster.subjects.verb("txn"), fields)
             self._world.after(self._random.randint(0, latest_ms) * MILLISECOND_NS, copy)
+        self._cluster.repeats.begin(fields)
         outcome = yield partial(self._session.call, "txn", fields)
+        self._cluster.repeats.end(self._process, "txn", fields, outcome)
         self._end(txn, outcome, is_copied)
         if txn.outcome is Outcome.DONE:
             results = [*zip(operations, outcome["results"], strict=True)]

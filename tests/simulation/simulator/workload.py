@@ -54,7 +54,7 @@ class Call(history.Call):
     keyspace: str = "default"
     chosen_identity: history.Identity | None = None
     is_duplicated: bool = False
-    """Whether a duplicate was sent whose reply is ignored. Then only a failed condition is a final refusal."""
+    """Whether a duplicate was sent that the caller does not know. Then only a failed condition is final."""
     is_overtaken: bool = False
     """Whether a duplicate was sent while the client held the call back for an unfinished write."""
     is_cancelled: bool = False
@@ -82,6 +82,15 @@ class Call(history.Call):
     def argument(self) -> bytes | None:
         """The value that is sent with the key."""
         return b"1" if self.kind is Kind.INCR else self.value
+
+
+@dataclass(slots=True)
+class Sent:
+    """A plain request, with the handle that takes its outcome."""
+
+    verb: str
+    fields: dict[str, Any]
+    handle: Any
 
 
 @dataclass(slots=True)
@@ -265,19 +274,19 @@ class Workload:
                 call.is_duplicated = True
             latest_ms = self._random.choice(LATE_MS) // self._cluster.shape.haste
             delay_ns = self._random.randint(0, latest_ms) * MILLISECOND_NS
-            subject, body = self._cluster.subjects.verb(verb), encode_cbor(fields)
 
             def send() -> None:
                 unfinished = self._session._unfinished.keys
                 is_held = any(call.key in unfinished.get(call.keyspace, ()) for call in calls)
                 for call in calls:
                     call.is_overtaken = is_held and call.returned_ns is None
-                self._cluster.bus.publish(self._process, subject, body)
+                self._cluster.repeats.send(self._process, self._cluster.subjects.verb(verb), fields)
 
             self._world.after(delay_ns, send)
 
     def _send(self, verb: str, fields: dict[str, Any], handle: Any) -> None:
-        request = self._session.call(verb, fields, handle, self._process.now_ns)
+        self._cluster.repeats.begin(fields)
+        request = self._session.call(verb, fields, Sent(verb, fields, handle), self._process.now_ns)
         self._process.schedule()
         if isinstance(handle, Call | list):
             calls = handle if isinstance(handle, list) else [handle]
@@ -336,7 +345,7 @@ class Workload:
             batch.ttls_ms = {0: fields["ttl_ms"]}
         body = encode_cbor({"epoch": group.epoch, "batch": batch.encode()})
         subject = self._cluster.subjects.shard_request(self._cluster.shard_of(call.key, call.keyspace))
-        self._cluster.bus.publish(self._process, subject, body)
+        self._cluster.repeats.send(self._process, subject, fields, body)
 
     def _fields(self, call: Call) -> dict[str, Any]:
         fields: dict[str, Any] = {"key": call.key}
@@ -444,6 +453,9 @@ class Workload:
             if handle is CLOSED:
                 # After this turn: the old session may still number requests in it.
                 self._world.after(0, partial(self._on_closed, outcome))
+            elif isinstance(handle, Sent):
+                self._cluster.repeats.end(self._process, handle.verb, handle.fields, outcome)
+                self._done([handle.handle], [outcome])
             elif isinstance(handle, Sweep):
                 self._sweep_done(handle, outcome)
             elif isinstance(handle, ReceiptQuery):
