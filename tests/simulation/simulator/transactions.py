@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bus_kv.client.session import Session
-from bus_kv.errors import BusKVError
+from bus_kv.errors import BusKVError, from_body
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.watch import Cursor, point_at
 from tests.chaos.history import Outcome
@@ -167,15 +167,24 @@ class Transactions:
     def _commit(self, txn: Transaction, entries: dict[bytes, Entry], operations: list[dict[str, Any]]) -> Work:
         reads = [{**self._key_fields(key), "version": entry.version} for key, entry in entries.items()]
         id = f"{NAME}-g:{len(self.ledger.history)}"
-        fields = {"reads": reads, "ops": operations, "request_id": id}
+        verb, fields = "txn", dict[str, Any](reads=reads, ops=operations, request_id=id)
+        keyspaces = {op["keyspace"] for op in operations}
+        if len(keyspaces) == 1 and [op["key"] for op in operations] == [*entries] and self._random.random() < 0.5:
+            # Only an atomic batch has different codes for a conflict and a failed condition.
+            conditions = [{"if_version": e.version} if e.version else {"if_absent": True} for e in entries.values()]
+            pairs = zip(operations, conditions, strict=True)
+            puts = [{"op": "put", "key": op["key"], "value": op["value"], **condition} for op, condition in pairs]
+            verb, fields = "batch", {"keyspace": keyspaces.pop(), "ops": puts, "atomic": True, "request_id": id}
         is_copied = self._random.random() < 0.3
         if is_copied:
             latest_ms = self._random.choice(LATE_MS) // self._cluster.shape.haste
-            copy = partial(self._cluster.repeats.send, self._process, self._cluster.subjects.verb("txn"), fields)
+            copy = partial(self._cluster.repeats.send, self._process, self._cluster.subjects.verb(verb), fields)
             self._world.after(self._random.randint(0, latest_ms) * MILLISECOND_NS, copy)
         self._cluster.repeats.begin(fields)
-        outcome = yield partial(self._session.call, "txn", fields)
-        self._cluster.repeats.end(self._process, "txn", fields, outcome)
+        outcome = yield partial(self._session.call, verb, fields)
+        self._cluster.repeats.end(self._process, verb, fields, outcome)
+        if verb == "batch" and isinstance(outcome, dict) and "code" in outcome["results"][0]:
+            outcome = from_body(outcome["results"][0])
         self._end(txn, outcome, is_copied)
         if txn.outcome is Outcome.DONE:
             results = [*zip(operations, outcome["results"], strict=True)]

@@ -373,17 +373,14 @@ class Workload:
         """Send a batch, sometimes an atomic one."""
         atomic, keys = self._random.random() < 0.3, self._keys
         keyspace, key = self._random.choice(keys)
-        if not atomic:
-            keys = [pair for pair in keys if pair[0] == keyspace]
-        elif self._random.random() < 0.4:
+        keys = [pair for pair in keys if pair[0] == keyspace]
+        if atomic and self._random.random() < 0.4:
             group_of = self._cluster.group_of
             keys = [(name, k) for name, k in keys if group_of(k, name) is group_of(key, keyspace)]
         calls = [self._call(keys, atomic) for _ in range(self._random.randint(1, 5))]
         operations = [{"op": call.verb, **self._fields(call)} for call in calls]
-        for call, operation in zip(calls, operations, strict=True):
+        for call in calls:
             call.is_atomic = atomic
-            if call.keyspace != keyspace:
-                operation["keyspace"] = call.keyspace
         id = self._request_id(calls, FIRST_INDEX if atomic else 0)
         fields = {"ops": operations, "atomic": atomic, "request_id": id, "keyspace": keyspace}
         self._duplicate_later(calls, "batch", fields)
