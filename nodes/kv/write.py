@@ -382,7 +382,7 @@ class Evaluator:
         cause = next(i for i in operations if i in self.failures)
         index = cause - operations.start - head_count(self.batch.kinds[operations.start :])
         if self.logged[cause] != b.REFUSED:  # all log its outcome, so a refusal that is no decision leaves no trace
-            refusal = from_body({**self.failures[cause], "cause": index})
+            refusal = from_body({**self.failures[cause], "cause": max(index, 0)})
             self._reset(operations, b.REFUSED, self.logged[cause])
             self._fail(operations, refusal)
             return

@@ -70,7 +70,7 @@ class Repeats:
 
 def codes_of(outcome: Any, count: int, only_decisions: bool = True) -> list[str]:
     """Return the code of each of a request's `count` operations, OK, or UNDECIDED for a failure that may pass."""
-    reply = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
+    reply: Any = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
     if reply.get("committed"):
         return [OK] * count
     failures = [from_body(result) if "code" in result else None for result in reply.get("results", [reply] * count)]

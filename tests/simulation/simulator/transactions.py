@@ -116,7 +116,8 @@ class Transactions:
             operations.append({"op": "put", "keyspace": doomed, "key": key, "value": b"!"})
         yield from self._commit(txn, entries, operations)
         if txn.outcome is Outcome.DONE:
-            key, value = self._random.choice([*dict(writes).items()])
+            # The highest key is the least likely to be in the home group (T1).
+            _, key, value = max([(self.keyspaces[key], key, value) for key, value in dict(writes).items()])
             yield from self._probe(key, entries[key].version or (0, 0), value)
 
     def _probe(self, key: bytes, replaced: b.Version, value: bytes) -> Work:
@@ -130,7 +131,8 @@ class Transactions:
         """Check that each probe shows the log up to its transaction's write, or further (T6, W4)."""
         for kind, token, replaced, value, reply in self._probes:
             writes = sorted([(op.version, op.value) for op in log if op.key == token])
-            shown = [((*item["version"],), item["value"]) for item in reply.get("versions", reply.get("changes"))]
+            items = reply["versions" if kind == "history" else "changes"]
+            shown = [((*item["version"],), item["value"]) for item in items]
             reached = shown[0][0] if shown else (0, 0)
             if kind == "watch":
                 reached = (point_at(Cursor.decode(reply["cursor"]).segments, token) or reached)[:2]
