@@ -220,10 +220,10 @@ def reads_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workload, "TTL_MS", (5, 10))
     read = Store._read
 
-    def read_now(self: Store, batch: Any, records: list[Any]) -> Any:
+    def read_now(self: Store, *arguments: Any) -> Any:
         with monkeypatch.context() as now:
             now.setattr(self, "_time_ms", self.log.clock_ms)
-            return read(self, batch, records)
+            return read(self, *arguments)
 
     monkeypatch.setattr(Store, "_read", read_now)
 
