@@ -14,6 +14,7 @@ from nats.aio.msg import Msg
 from bus_kv import Client
 from bus_kv.coordination.lock import LockKeys
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.tools.cli.lock_guard import _children
 from tests.clients.programs import Process, call, connected
 from tests.support.cluster import Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S, Ran, run_module, start_module, until_gone
@@ -188,19 +189,43 @@ async def test_a_signal_reaches_the_group_and_the_lock_outlasts_it(
     assert not (await db.get(LockKeys.of(key).holder)).found
 
 
-@pytest.mark.parametrize("fault", ["broken", "killed", pytest.param("stopped", marks=pytest.mark.slow)])
+def child_of(pid: int) -> int:
+    return _children()[pid][0]
+
+
+RARE_FAULTS = ["stopped", "holder killed", "guard killed", "guard stopped"]
+
+
+@pytest.mark.parametrize("fault", ["broken", "killed", *[pytest.param(f, marks=pytest.mark.slow) for f in RARE_FAULTS]])
 async def test_no_process_of_the_command_outlives_the_lock(cluster: Cluster, db: Client, key: str, fault: str) -> None:
-    async with job(cluster, key, "trap '' TERM; sleep 600 & echo $!; wait", ttl=f"{SHORT_MS}ms") as (
-        process,
-        grandchild,
-    ):
-        if fault == "broken":
+    script = """timeout 600 sh -c 'trap "" TERM; sleep 600 & echo $!; wait' & wait"""  # timeout starts a process group
+    async with job(cluster, key, script, ttl=f"{SHORT_MS}ms") as (process, grandchild):
+        front, guard = process.pid, child_of(holder := child_of(process.pid))
+        victims = {"broken": [], "killed": [front], "stopped": [front, holder], "holder killed": [holder]}
+        for pid in victims.get(fault, [guard]):
+            os.kill(pid, signal.SIGKILL if "killed" in fault else signal.SIGSTOP)
+        if fault in ("broken", "guard stopped"):
             await db.delete(LockKeys.of(key).holder)
-        else:
-            process.send_signal(signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
         await until_gone(grandchild)
-        if fault != "killed":
-            with suppress(ProcessLookupError):
-                process.send_signal(signal.SIGCONT)
-            assert b"LOCK_LOST" in (await process.communicate())[1]
-            assert process.returncode == 76
+        for pid in victims[fault] if fault == "stopped" else ():
+            os.kill(pid, signal.SIGCONT)
+        assert b"LOCK_LOST" in (await process.communicate())[1]
+        assert process.returncode == (-signal.SIGKILL if fault == "killed" else 76)
+
+
+@pytest.mark.slow
+async def test_a_background_process_does_not_outlive_the_lock(cluster: Cluster, db: Client, key: str) -> None:
+    ran = await lock(cluster, key, "--ttl", "10s", "--", "sh", "-c", "sleep 600 >/dev/null 2>&1 & echo $!")
+    await db.delete(LockKeys.of(key).holder)
+    await until_gone(int(ran.text))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)])
+async def test_a_signal_makes_a_waiter_leave(cluster: Cluster, db: Client, key: str, number: int, code: int) -> None:
+    async with db.lock(key, ttl_ms=LONG_MS):
+        waiter = await start_module("bus_kv", "lock", key, "--ttl", "10m", "--", "echo", "ran", env=env_of(cluster))
+        await until_queued(db, key, 1)
+        waiter.send_signal(number)
+        assert ((await waiter.communicate())[0], waiter.returncode) == (b"", code)
+        await until_queued(db, key, 0)
