@@ -50,6 +50,11 @@ class StoreServers(Struct):
     current: list[str] = []
     """The other servers that are up to date."""
 
+    @property
+    def missing(self) -> int:
+        """The number of replicas that are down or lag. It is 0 for release 0.3.0, which names no `leader`."""
+        return max(self.replicas - 1 - len(self.current), 0) if self.leader else 0
+
 
 class StoreCheck(Struct):
     """The reply to `check`. The store `is_behind` if nodes remember a newer map."""

@@ -4,9 +4,11 @@ Fields are in wire order. A new field needs a default, because the previous rele
 Readers ignore unknown fields.
 """
 
-from typing import Literal
+import re
+from typing import Literal, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bus_kv.protocol.public_map import GroupStatus, NodeStatus, PublicMap, ShardStatus
 
@@ -14,6 +16,7 @@ PAYLOAD_REASON, SUBSCRIPTIONS_WARNING = "max_payload", "NATS limits the subscrip
 FORBIDDEN_TROUBLE = "was forbidden by NATS"
 SLOW_DISK, UNREADABLE_DISK = "has a disk that hangs or is slow", "cannot read its disk"
 AMNESIA_TROUBLE = "may have forgotten writes"
+SILENT_TROUBLE, STORE_REASON = "does not answer", "the store of the shard map"
 """The fixed words of the problems for which `bus-kv doctor` has its own advice. The replies have no codes."""
 
 
@@ -36,6 +39,11 @@ class Health(Struct, kw_only=True):
     groups: int
     nodes: int
     value_bytes_max: int
+
+    @property
+    def silent_nodes(self) -> set[str]:
+        """The nodes that have not answered `node` in time, although the map does not show them as down."""
+        return {found[1] for text in self.reasons if (found := re.fullmatch(rf"node (\S+) {SILENT_TROUBLE}", text))}
 
 
 class ReplicaStats(Struct):
@@ -132,6 +140,19 @@ class ClusterStats(Struct):
     suspects: list[Suspect]
     dropped: dict[str, int]
     """The malformed messages that the replying node has dropped, by kind."""
+
+    def without(self, silent: set[str]) -> Self:
+        """Return a copy in which these nodes count as absent. The map shows that only once a coordinator can write."""
+        silent = silent & {node.id for node in self.nodes if node.state in ("up", "draining")}
+        nodes = [replace(node, trouble=SILENT_TROUBLE) if node.id in silent else node for node in self.nodes]
+        running = {node.id for node in nodes if node.state != "down"} - silent
+        groups = []
+        for group in self.groups:
+            present = sum(replica.node in running for replica in group.replicas if replica.role != "learner")
+            missing = max(group.missing, group.members_wanted - present)
+            groups.append(replace(group, missing=missing, under_replicated=missing > 0))
+        healthy = sum(node.state == "up" for node in nodes if node.id in running)
+        return replace(self, nodes=nodes, groups=groups, healthy_nodes=healthy)
 
     def keyspace_bytes(self, map: PublicMap) -> dict[str, int | None]:
         """Return the size of each keyspace's keys and values. It is None while one of its shards is not counted."""

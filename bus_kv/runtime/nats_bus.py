@@ -726,7 +726,7 @@ class MapStore:
             if not isinstance(error, ServiceUnavailableError):
                 return f"{reason_of(error)}; {QUOTA}", error.err_code
             advice = "enable JetStream for this account (see nats.conf)"
-            return f"{error}; {advice}, and {self._domain_advice}", error.err_code
+            return f"{reason_of(error)}; {advice}, and {self._domain_advice}", error.err_code
         except (NatsError, TimeoutError, OSError) as error:
             failure = f"{reason_of(error)}; check the user's rights, and {self._domain_advice}"
             return failure, NO_LEADER if self._bus.is_clustered else None
@@ -799,4 +799,8 @@ def _servers_of(info: StreamInfo) -> StoreServers:
 
 def reason_of(error: Exception) -> str:
     """Return the message of an exception, or its class if it has none, like a timeout."""
+    if isinstance(error, APIError) and error.description:
+        return f"{error.description} (NATS error {error.err_code or error.code})"
+    if isinstance(error, ServiceUnavailableError):
+        return "JetStream is not running, or cannot be reached"
     return str(error) or type(error).__name__

@@ -9,6 +9,7 @@ from bus_kv.core.machine import StoreGet
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.public_map import PublicMap
+from bus_kv.protocol.status import STORE_REASON
 from nodes.context import Context, TimedComponent
 
 Respond: TypeAlias = Callable[[PublicMap | BusKVError], None]
@@ -117,12 +118,12 @@ class MapReader(TimedComponent):
 
     def _trouble(self, failure: str | None, version: int) -> str:
         if failure is not None:
-            return f"the store of the shard map does not answer, so failover does not work: {failure}"
+            return f"{STORE_REASON} does not answer, so failover does not work: {failure}"
         if version >= self._known_version:
             return ""
         has = f"has only version {version}" if version else "has lost it"
         return (
-            f"the store of the shard map {has}, but nodes remember version {self._known_version}: "
+            f"{STORE_REASON} {has}, but nodes remember version {self._known_version}: "
             "see bus-kv doctor, and bus-kv doctor --restore-map"
         )
 

@@ -89,7 +89,7 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
         beat = beats.get(id)
         troubles = _troubles(known, beat or node.peers.get(id), node.map)
         if beat is None and known.state is not NodeState.DOWN:
-            troubles.append("does not answer")
+            troubles.append(status.SILENT_TROUBLE)
         elif beat is not None and beat.incarnation != known.incarnation:
             troubles.append("has a new disk")
         reasons += [f"node {id} {text}" for text in troubles]

@@ -19,7 +19,7 @@ from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.public_map import LIMITS, DeletedKeyspace, DeletedShard, PublicMap, ServedGroup, limits_of
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import ShardMap, majority, settings_of
-from bus_kv.protocol.status import ClusterStats
+from bus_kv.tools.cli.cluster import map_and_stats, map_to_show
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.data import Level
 from bus_kv.tools.cli.output import bound_text, ids_text
@@ -95,14 +95,13 @@ async def config_get(call: Call, keyspace: Keyspace = "default") -> None:
     - `bus-kv config get`
     - `bus-kv config get --keyspace logs --json`
     """
-    settings = await call.with_client(lambda db: _settings(db, keyspace))
+    settings = _settings(await call.with_client(lambda db: map_to_show(db, call.out)), keyspace)
     call.out.document(settings)
     call.out.table(["name", "value"], [[name, _setting_text(name, settings)] for name in ("policy", *_SETTINGS)])
 
 
-async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
+def _settings(map: PublicMap, keyspace: str) -> dict[str, Any]:
     """Return the settings in the format of the `config` reply. Reading them from the map needs no coordinator."""
-    map = await db.map()
     if keyspace not in map.keyspaces:
         known = ", ".join(map.keyspaces) or "none yet"
         raise KeyspaceUnknown(f"there is no keyspace {keyspace!r}; existing keyspaces: {known}")
@@ -269,7 +268,7 @@ async def shards_split(
 
     async def work(db: Client) -> tuple[SplitShards, str]:
         reply = shaped(await db.admin("split", {"shard": shard} | ({} if at is None else {"at": at})), SplitShards)
-        return reply, (await _settings(db, reply.new.keyspace))["policy"]
+        return reply, _settings(await db.map(), reply.new.keyspace)["policy"]
 
     reply, policy = await call.with_client(work)
     call.out.document(reply)
@@ -440,11 +439,7 @@ async def keyspaces_list(call: Call) -> None:
 
     - `bus-kv keyspaces list`
     """
-
-    async def read(db: Client) -> tuple[PublicMap, ClusterStats]:
-        return await db.map(), await db.stats()
-
-    map, stats = await call.with_client(read)
+    map, stats = await map_and_stats(call)
     keyspaces, rows, sizes = [], [], stats.keyspace_bytes(map)
     for name, settings in map.keyspaces.items():
         shards, staged = [shard.id for shard in map.shards if shard.keyspace == name], map.staged.get(name)

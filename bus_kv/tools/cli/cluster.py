@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from bus_kv.client.client import Client
+from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
 from bus_kv.protocol.status import ClusterStats, GroupStats, Health, ShardStats
 from bus_kv.tools.cli.command import Call
-from bus_kv.tools.cli.output import bound_text, picked
+from bus_kv.tools.cli.output import Output, bound_text, picked
 
 STATUS_GROUPS_MAX = 20
+STORE_WAIT_S = 4.0
 _ROLES = ("state", "epoch", "primary", "members", "learners", "missing", "lag")
 _NUMBERS = ("keys", "bytes", "load")
 
@@ -39,7 +43,8 @@ async def status(call: Call) -> None:
 
 
 async def _health_stats_and_map(db: Client) -> tuple[Health, ClusterStats, PublicMap]:
-    return await db.health(), await db.stats(), await db.map(cached=True)
+    health = await db.health()
+    return health, (await db.stats()).without(health.silent_nodes), await db.map(cached=True)
 
 
 def _show_replicas(call: Call, groups: list[GroupStats]) -> None:
@@ -75,7 +80,7 @@ async def shards_list(call: Call) -> None:
     - `bus-kv shards list`
     - `bus-kv shards list --json`
     """
-    map, stats = await call.with_client(_map_and_stats)
+    map, stats = await map_and_stats(call)
     reports, groups = {s.id: s for s in stats.shards}, {group.id: group for group in stats.groups}
     shards, rows = [], []
     for shard in map.shards:
@@ -98,7 +103,7 @@ async def groups_list(call: Call) -> None:
     - `bus-kv groups list`
     - `bus-kv groups list --json`
     """
-    map, stats = await call.with_client(_map_and_stats)
+    map, stats = await map_and_stats(call)
     reports = {report.id: report for report in stats.groups}
     groups, rows = [], []
     for group in map.groups:
@@ -124,7 +129,7 @@ def _cells(
 
 async def nodes_list(call: Call) -> None:
     """List the nodes with their releases and their replica and operation counts."""
-    map, stats = await call.with_client(_map_and_stats)
+    map, stats = await map_and_stats(call)
     reports = {report.id: report for report in stats.nodes}
     nodes = [unshaped(node) | picked(reports.get(node.id), "replicas", "operations", "version") for node in map.nodes]
     call.out.document({"nodes": nodes})
@@ -132,5 +137,19 @@ async def nodes_list(call: Call) -> None:
     call.out.table(columns, [[node[name] for name in columns] for node in nodes])
 
 
-async def _map_and_stats(db: Client) -> tuple[PublicMap, ClusterStats]:
-    return await db.map(), await db.stats()
+async def map_and_stats(call: Call) -> tuple[PublicMap, ClusterStats]:
+    async def read(db: Client) -> tuple[PublicMap, ClusterStats]:
+        return await map_to_show(db, call.out), await db.stats()
+
+    return await call.with_client(read)
+
+
+async def map_to_show(db: Client, out: Output) -> PublicMap:
+    """Return the stored map or, with a warning, a node's copy. A command that changes something needs `db.map`."""
+    try:
+        async with asyncio.timeout(STORE_WAIT_S):
+            return await db.map()
+    except (ShardUnavailable, TimeoutError):
+        map = await db.map(cached=True)
+    out.warning("the map's store does not answer, so this is a node's copy, which may be outdated; see bus-kv doctor")
+    return map

@@ -69,6 +69,16 @@ def file_failure(what: str, error: OSError) -> CommandFailed:
     return CommandFailed("FILE", f"{what}: {error.strerror or error}")
 
 
+def no_node_failure(options: ConnectOptions) -> CommandFailed:
+    return CommandFailed(
+        "UNREACHABLE",
+        f"connected to NATS at {options.addresses}, but no node with root "
+        f"{options.root!r} replies: start one (bus-kv up, or bus-kv serve node) or "
+        "check --nats and --root; in another account, see bus-kv permissions --team",
+        UNREACHABLE,
+    )
+
+
 @dataclass
 class Call:
     """One invocation of a command, with its output and its connection options."""
@@ -212,13 +222,7 @@ async def _run_if_reachable(options: ConnectOptions, db: Client, work: Callable[
     try:
         await asyncio.wait([task], timeout=PROBE_AFTER_S)
         if not (task.done() or db.has_met_a_node or await _probe(db)):
-            raise CommandFailed(
-                "UNREACHABLE",
-                f"connected to NATS at {options.addresses}, but no node with root "
-                f"{options.root!r} replies: start one (bus-kv up, or bus-kv serve node) or "
-                "check --nats and --root; in another account, see bus-kv permissions --team",
-                UNREACHABLE,
-            )
+            raise no_node_failure(options)
         return await task
     except asyncio.CancelledError:
         task.cancel()

@@ -4,55 +4,46 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
 from typing import Annotated
 
-import msgspec
 import typer
 
-from bus_kv.client.calls import NoCoordinator
-from bus_kv.client.client import Client
-from bus_kv.core.samples import NEVER_S, SamplesReply
-from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
-from bus_kv.protocol.admin_replies import (
-    LogEnd,
-    RecoveryPlan,
-    RecoveryResult,
-    RemainingReplica,
-    StoreCheck,
-    UpgradeStatus,
-)
+from bus_kv.protocol.admin_replies import LogEnd, RecoveryPlan, RecoveryResult, RemainingReplica
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
 from bus_kv.protocol.status import (
     AMNESIA_TROUBLE,
     FORBIDDEN_TROUBLE,
     PAYLOAD_REASON,
+    SILENT_TROUBLE,
     SLOW_DISK,
+    STORE_REASON,
     SUBSCRIPTIONS_WARNING,
     UNREADABLE_DISK,
     ClusterStats,
     Health,
 )
 from bus_kv.runtime.clock import time_text
-from bus_kv.runtime.process import FAILED, OK
+from bus_kv.runtime.nats_bus import reason_of
+from bus_kv.runtime.process import FAILED, OK, UNREACHABLE
 from bus_kv.tools.cli import zone_checks
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed, no_node_failure
+from bus_kv.tools.cli.evidence import NO_COORDINATOR, NO_NODE, Evidence, Unanswered
 from bus_kv.tools.cli.finding import Finding
 from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.upgrade import summary_of
 from bus_kv.tools.cli.zone_checks import NodeContact
 
-COORDINATOR_WAIT_S = 3.0
-"""Timeout for coordinator requests. A standby coordinator never replies."""
-CONTACT_WAIT_S = 0.5
-"""Timeout for one round trip to a node, which may be cut off although the map does not say so yet."""
 QUOTA_NOTED_SHARE = 0.9
 _RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
 _REACH_FLOOR = (
     "start the missing nodes, or add one; to accept fewer copies: bus-kv config set min_copies 1 --keyspace NAME"
 )
+_REACH_STORE = "start the NATS servers with JetStream, or mend the links to them, until a majority is reachable"
 _NODE_ADVICE = {
+    SILENT_TROUBLE: "check the links to the silent nodes, and restart those that have stopped or hang",
     FORBIDDEN_TROUBLE: "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow",
     SLOW_DISK: "check the slow disk and the kernel's log",
     UNREADABLE_DISK: "check the unreadable disk and the kernel's log, then restart its node or replace the disk",
@@ -71,6 +62,8 @@ async def doctor(
 ) -> int:
     """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem, not for a warning.
 
+    Each check runs by itself. One that gets no answer in time is UNKNOWN, which counts as a problem.
+
     If JetStream has lost the shard map or holds an outdated one, the nodes keep serving, but the map cannot be
     changed. --restore-map restores the newest map stored on any node. docs/how-to/troubleshoot.md explains every line.
 
@@ -84,54 +77,137 @@ async def doctor(
         call.out.document(reply)
         call.out.line(f"restored: map version {reply['map_version']} is in effect")
         return OK
-    findings = await call.with_client(_examine)
+    async with call.client() as db, aclosing(Evidence(db)) as evidence:
+        findings = await _examine(evidence)
+        has_no_node = await _is_silent(evidence.copy) and await _is_silent(evidence.health)
+        if has_no_node and await _is_silent(evidence.store):
+            raise no_node_failure(call.options)
     call.out.document({"checks": findings})
     rows = [[f.check, f.result, f.found, f.advice] for f in findings]
     call.out.table(["check", "result", "found", "advice"], rows)
-    return OK if all(finding.ok for finding in findings) else FAILED
+    return UNREACHABLE if has_no_node else OK if all(finding.ok for finding in findings) else FAILED
 
 
-async def _examine(db: Client) -> list[Finding]:
-    health, stats, map = await db.health(), await db.stats(), await db.map()
-    contacts = await _contacts(db, map)
-    return [
-        _nodes(stats),
-        *await _coordinator(db, map, contacts),
-        await _serving(db, health, map),
-        *[_warning(text) for text in health.warnings],
-        *_keyspaces(map),
-        *_quotas(map, stats),
-        _members(stats, health.serving),
-        zone_checks.shared_zones(stats),
-        *zone_checks.groups_at_risk(map),
-        *zone_checks.unknown_primary_zones(map),
-        *zone_checks.distance(map, contacts),
-        *_payload(health),
-        *_moves(map),
-        *[_staged(name, staging) for name, staging in map.staged.items()],
-    ]
-
-
-async def _contacts(db: Client, map: PublicMap) -> list[NodeContact]:
-    """Ask all running nodes at once, if there are several zones. Leave out those that do not answer."""
-    if len(zone_checks.zones_of(map)) < 2:
-        return []
-    asked = [_contact(db, node.id, node.zone) for node in map.nodes if node.zone and node.state in ("up", "draining")]
-    return [contact for contact in await asyncio.gather(*asked) if contact]
-
-
-async def _contact(db: Client, node: str, zone: str) -> NodeContact | None:
-    trips_s = []
+async def _is_silent(answer: Awaitable[object]) -> bool:
     try:
-        for _ in range(3):
-            began_s = time.monotonic()
-            async with asyncio.timeout(CONTACT_WAIT_S):
-                fields = await db.call("samples", {"since_s": NEVER_S}, node=node)
-            trips_s.append(time.monotonic() - began_s)
-        reply = msgspec.convert(fields, SamplesReply, builtin_types=(bytes,))
-    except (BusKVError, TimeoutError, msgspec.ValidationError):
-        return None
-    return NodeContact(zone, 1000 * min(trips_s), reply.get("nats"))
+        await answer
+    except Unanswered as error:
+        return error.reason in (NO_NODE, NO_COORDINATOR)
+    return False
+
+
+async def _examine(evidence: Evidence) -> list[Finding]:
+    """Run all checks at once. One that fails keeps what it has found, and does not affect the others."""
+
+    async def run(name: str, check: Callable[[Evidence], AsyncIterator[list[Finding]]]) -> list[Finding]:
+        findings = []
+        try:
+            async for found in check(evidence):
+                findings += found
+        except Unanswered as error:
+            findings.append(Finding.not_checked(name, error.reason, error.advice))
+        except Exception as error:  # such as a reply that this release cannot read
+            advice = "use the same release as the cluster; if this stays, report it as a bug"
+            findings.append(Finding.not_checked(name, reason_of(error), advice))
+        return findings
+
+    checks = {
+        "nodes": _check_nodes,
+        "coordinator": _check_coordinator,
+        "map": _check_map,
+        "releases": _check_releases,
+        "service": _check_service,
+        "keyspaces": _check_keyspaces,
+        "members": _check_members,
+        "zones": _check_zones,
+    }
+    results = await asyncio.gather(*[run(name, check) for name, check in checks.items()])
+    return [finding for findings in results for finding in findings]
+
+
+async def _check_nodes(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    yield [_nodes(await evidence.stats)]
+    health = await evidence.health
+    if unheard := sorted(health.silent_nodes & (await evidence.contacts).keys()):
+        found = f"{health.node} gets no reply in time from nodes that are running: {ids_text(unheard)}"
+        yield [Finding("nodes", False, found, "check their load, and the routes between the NATS servers")]
+
+
+async def _check_coordinator(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    try:
+        reply = await evidence.store
+    except Unanswered as error:
+        if error.reason != NO_COORDINATOR:
+            raise
+        yield [Finding("coordinator", False, "none is active, so failover does not work", error.advice)]
+        return
+    if reply.store_failure:
+        yield [Finding("coordinator", False, "one answers, but cannot renew its lease", "follow the advice for map")]
+        return
+    yield [Finding("coordinator", True, "one is active")]
+    with suppress(Unanswered):  # other checks report that
+        yield zone_checks.missing_standby(await evidence.map, (await evidence.releases).coordinators)
+
+
+async def _check_map(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    trouble = ""
+    with suppress(Unanswered):
+        trouble = "".join([text for text in (await evidence.health).reasons if text.startswith(STORE_REASON)])
+    advice = _REACH_STORE if SILENT_TROUBLE in trouble else "with a coordinator, run bus-kv doctor --restore-map"
+    seen_by_node = [Finding("map", False, trouble, advice)] if trouble else []
+    try:
+        reply = await evidence.store
+    except Unanswered:
+        if not trouble:
+            raise
+        yield seen_by_node
+        return
+    if failure := reply.store_failure:
+        advice = f"check JetStream and the quota of its account; {_REACH_STORE}"
+        yield [Finding("map", False, f"the store fails, so failover does not work: {failure}", advice)]
+    elif reply.is_behind:
+        found = f"the store has version {reply.map_version}, but nodes have a newer one"
+        yield [Finding("map", False, found, "bus-kv doctor --restore-map")]
+    else:
+        yield seen_by_node or [Finding("map", True, f"version {reply.map_version}")]
+        yield _shared_machine(reply.step_down_failure) + _recovered(reply.recovered)
+        if missing := zone_checks.missing_map_replicas(reply.servers):
+            yield missing
+        elif not trouble:
+            with suppress(Unanswered):  # the check of the zones reports that
+                yield zone_checks.map_at_risk(await evidence.map, reply.servers, await _zoned_contacts(evidence))
+
+
+async def _check_releases(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    is_mixed, found, advice = summary_of(await evidence.releases)
+    yield [Finding("releases", not is_mixed, found, advice)]
+
+
+async def _check_service(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    health = await evidence.health
+    yield [await _serving(evidence, health), *[_warning(text) for text in health.warnings], *_payload(health)]
+
+
+async def _check_keyspaces(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    map = await evidence.map
+    yield [*_keyspaces(map), *_moves(map), *[_staged(name, staging) for name, staging in map.staged.items()]]
+    yield _quotas(map, await evidence.stats)
+
+
+async def _check_members(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    yield [_members(await evidence.stats, (await evidence.health).serving)]
+
+
+async def _check_zones(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    map = await evidence.map
+    yield zone_checks.lost_zones(map) or [zone_checks.shared_zones(await evidence.stats)]
+    yield zone_checks.groups_at_risk(map) + zone_checks.unknown_primary_zones(map)
+    yield zone_checks.distance(map, await _zoned_contacts(evidence))
+
+
+async def _zoned_contacts(evidence: Evidence) -> list[NodeContact]:
+    zones = zone_checks.zones_of(await evidence.map)
+    return [contact for contact in (await evidence.contacts).values() if contact.zone in zones]
 
 
 def _warning(text: str) -> Finding:
@@ -159,58 +235,12 @@ def _nodes(stats: ClusterStats) -> Finding:
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 
 
-async def _coordinator(db: Client, map: PublicMap, contacts: Sequence[NodeContact]) -> list[Finding]:
-    try:
-        async with asyncio.timeout(COORDINATOR_WAIT_S):
-            reply = shaped(await db.admin("check", {}), StoreCheck)
-            status = await _upgrade_status(db) if not reply.is_behind else None
-    except (NoCoordinator, OutcomeUnknown, TimeoutError):
-        advice = "run bus-kv serve coordinator; if one is running, check JetStream"
-        found = "none is active: reads and writes continue, but failover does not work"
-        return [Finding("coordinator", False, found, advice)]
-    except BusKVError as error:
-        advice = "check again shortly" if error.retriable else "connect as the operator user"
-        return [Finding("coordinator", False, error.message, advice)]
-    active = Finding("coordinator", True, "one is active")
-    version = f"version {reply.map_version}"
-    if failure := reply.store_failure:
-        advice = "check JetStream and the quota of its account"
-        found = f"the store fails, so failover does not work: {failure}"
-        return [active, Finding("map", False, found, advice)]
-    if not reply.is_behind:
-        return [
-            active,
-            *zone_checks.missing_standby(map, status.coordinators if status else []),
-            Finding("map", True, version),
-            *zone_checks.map_at_risk(map, reply.servers, contacts),
-            *_shared_machine(reply.step_down_failure),
-            *_releases(status),
-            *_recovered(reply.recovered),
-        ]
-    found = f"the store has {version}, but nodes have a newer one"
-    return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
-
-
 def _shared_machine(failure: str | None) -> list[Finding]:
     if failure is None:
         return []
     found = f"its leader stays on a primary's machine, whose loss would pause writes for an election: {failure}"
     advice = "check the permissions of the coordinators, and JetStream; they try again within five minutes"
     return [Finding("map", True, found, advice, warning=True)]
-
-
-async def _upgrade_status(db: Client) -> UpgradeStatus | None:
-    try:
-        return shaped(await db.admin("upgrade", {}), UpgradeStatus)
-    except ShardUnavailable:
-        return None  # there is no map yet
-
-
-def _releases(status: UpgradeStatus | None) -> list[Finding]:
-    if status is None:
-        return []
-    is_mixed, found, advice = summary_of(status)
-    return [Finding("releases", not is_mixed, found, advice)]
 
 
 def _recovered(groups: dict[str, int]) -> list[Finding]:
@@ -222,15 +252,15 @@ def _recovered(groups: dict[str, int]) -> list[Finding]:
     return [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
 
 
-async def _serving(db: Client, health: Health, map: PublicMap) -> Finding:
+async def _serving(evidence: Evidence, health: Health) -> Finding:
     if health.serving:
         return Finding("service", True, "every shard is served")
     found = "; ".join(health.reasons)
     try:
-        async with asyncio.timeout(COORDINATOR_WAIT_S):
-            plan = shaped(await db.admin("recover", {}), RecoveryPlan)
-    except (BusKVError, TimeoutError):
-        return Finding("service", False, found, "check again shortly")
+        plan, map = await evidence.recovery_plan(), await evidence.map
+    except Unanswered:
+        advice = "follow the advice for nodes, coordinator and map, then check again"
+        return Finding("service", False, found, advice)
     if not plan.lost:
         advice = _REACH_FLOOR if health.below_floor else "the cluster is recovering: check again shortly"
         return Finding("service", False, found, advice)

@@ -1,7 +1,7 @@
 """The checks of `bus-kv doctor` that ask what the loss of a zone would stop. They are pure functions.
 
-Only what the cluster can mend by itself is a problem. The rest are warnings: two zones, a single NATS server or a
-replication factor of 1 may be the operator's choice, and must not fail every script that waits for `doctor`.
+A failure is a problem, as is what the cluster can mend by itself. The rest are warnings: two zones, one NATS server or
+a replication factor of 1 may be the operator's choice, and must not fail every script that waits for `doctor`.
 """
 
 import math
@@ -40,6 +40,13 @@ def zones_of(map: PublicMap) -> list[str]:
 
 
 # ---- groups ----
+
+
+def lost_zones(map: PublicMap) -> list[Finding]:
+    running = {node.zone for node in map.nodes if node.state in ("up", "draining")}
+    lost = [zone for zone in zones_of(map) if zone not in running]
+    advice = "start its nodes, or mend its links; if this side is cut off, run bus-kv doctor on the other side too"
+    return [Finding("zones", False, f"no node answers in zone {ids_text(lost)}", advice)] if lost else []
 
 
 def shared_zones(stats: ClusterStats) -> Finding:
@@ -124,8 +131,18 @@ def missing_standby(map: PublicMap, coordinators: Sequence[str]) -> list[Finding
     return [Finding("coordinator", True, found, "run bus-kv serve coordinator in another zone", warning=True)]
 
 
+def missing_map_replicas(store: StoreServers | None) -> list[Finding]:
+    if not (store and store.missing):
+        return []
+    left, absent = store.replicas - store.missing, sorted({*store.names} - {store.leader, *store.current})
+    found = f"only {left} of its {store.replicas} replicas are up to date"
+    found += f", without {ids_text(absent)}" if absent else ""
+    found += ", so the loss of one more would stop failover" if left <= majority(store.replicas) else ""
+    return [Finding("map", False, found, "start the missing NATS servers, or mend their routes; stop no other")]
+
+
 def map_at_risk(map: PublicMap, store: StoreServers | None, contacts: Sequence[NodeContact]) -> list[Finding]:
-    """Say whether the map's bucket keeps a majority of its replicas when a zone is lost."""
+    """Say whether the map's bucket, of which no replica is missing, keeps a majority when a zone is lost."""
     zones = zones_of(map)
     if len(zones) < 2:
         return []
@@ -153,6 +170,12 @@ def map_at_risk(map: PublicMap, store: StoreServers | None, contacts: Sequence[N
     if sum(zone is not None for zone in named.values()) < store.replicas:
         found = f"cannot tell whether it survives the loss of a zone: its replicas are on {', '.join(sorted(named))}"
         return [Finding("map", True, found, _NAME_SERVERS, warning=True)]
+    if not store.leader:
+        found = f"the coordinator does not say which of its replicas run: {where}"
+        return [Finding("map", True, found, "upgrade the coordinators", warning=True)]
+    if lost_zones(map):  # the coordinator may not have noticed yet
+        found = f"a zone does not answer, and may have just taken a replica with it: {where}"
+        return [Finding("map", True, found, "check that zone's NATS server, and check again", warning=True)]
     return [Finding("map", True, f"it survives the loss of any zone: its replicas are {where}")]
 
 

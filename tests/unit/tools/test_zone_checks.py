@@ -9,8 +9,7 @@ from msgspec.structs import replace
 from bus_kv.core.samples import NatsPeer
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap
-from bus_kv.tools.cli import zone_checks
-from bus_kv.tools.cli.doctor import _contacts
+from bus_kv.tools.cli import evidence, zone_checks
 from bus_kv.tools.cli.zone_checks import NodeContact
 from tests.support.status import map_of, node_of, shard_of
 
@@ -89,7 +88,8 @@ GATEWAYS = [contact("eu", "a", "hub"), contact("us", "x", "west"), contact("ap",
     ],
 )
 def test_the_map_is_safe_only_if_names_show_it(servers: str, contacts: list[NodeContact], says: str) -> None:
-    store = StoreServers(len(servers.split()), servers.split(), "hub")
+    names = servers.split()
+    store = StoreServers(len(names), names, "hub", names[0], names[1:])
     (finding,) = zone_checks.map_at_risk(THREE, store, contacts)
     assert finding.found.startswith(says)
     assert finding.result == ("ok" if says == "it survives" else "WARNING")
@@ -128,7 +128,18 @@ def test_neither_a_distant_doctor_nor_a_busy_node_is_a_distance() -> None:
     assert zone_checks.distance(THREE, contacts) == []
 
 
-async def test_doctor_skips_a_node_that_is_down_and_gives_up_on_a_silent_one() -> None:
+def test_the_map_is_not_called_safe_while_a_zone_is_silent() -> None:
+    store = StoreServers(3, ["hub-eu", "hub-us", "hub-ap"], "hub", "hub-eu", ["hub-us", "hub-ap"])
+    assert [f.result for f in zone_checks.map_at_risk(zoned("eu us ap", down="n1"), store, [])] == ["WARNING"]
+
+
+def test_a_coordinator_that_does_not_know_which_replicas_run_proves_nothing() -> None:
+    store = StoreServers(3, ["hub-eu", "hub-us", "hub-ap"], "hub")
+    assert [finding.result for finding in zone_checks.map_at_risk(THREE, store, [])] == ["WARNING"]
+
+
+async def test_doctor_skips_a_node_that_is_down_and_gives_up_on_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evidence, "WAIT_S", 0.1)
     asked = []
 
     class Silent:
@@ -137,5 +148,5 @@ async def test_doctor_skips_a_node_that_is_down_and_gives_up_on_a_silent_one() -
             await asyncio.Event().wait()
 
     db: Any = Silent()
-    assert await _contacts(db, zoned("eu us ap", down="n3")) == []
+    assert await evidence.contacts_of(db, zoned("eu us ap", down="n3")) == {}
     assert asked == ["n1", "n2"]
