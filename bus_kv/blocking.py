@@ -201,14 +201,16 @@ class DistributedKVDB:
 
     # ---- transactions ----
 
-    def begin_transaction(self, *, keyspace: str = "default") -> BlockingTransaction:
+    def begin_transaction(self, *, keyspace: str = "default", timeout_s: float | None = None) -> BlockingTransaction:
         """Begin a transaction. Its writes are applied atomically by `commit`."""
-        transaction = self._call(Client.transaction, keyspace=keyspace)
+        transaction = self._call(Client.transaction, keyspace=keyspace, timeout_s=timeout_s)
         return BlockingTransaction(transaction, self._live)
 
     transaction = begin_transaction
 
-    def run(self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default", timeout_s: float = 10.0) -> T:
+    def run(
+        self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default", timeout_s: float | None = None
+    ) -> T:
         """Run `work(tx)` in a transaction, in the calling thread. Retries and errors are as in `Client.run`."""
         background, calls = self._live, SimpleQueue[Call | None]()
         work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingTransaction(tx, background)), calls)
@@ -355,9 +357,9 @@ class BlockingTransaction(Blocking[Transaction]):
         """Commit only while this lock is held. See `Transaction.require`."""
         self._target.require(lock._target if isinstance(lock, BlockingLock) else lock)
 
-    def commit(self) -> bool:
+    def commit(self, *, timeout_s: float | None = None) -> bool:
         """Commit and return True. Raises Conflict, and applies nothing, if a key has changed since it was read."""
-        self._call(Transaction.commit)
+        self._call(Transaction.commit, timeout_s=timeout_s)
         return True
 
     def __enter__(self) -> Self:
@@ -444,7 +446,7 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
         return await result if isawaitable(result) else result
 
     def update(
-        self, key: Text, function: Callable[[V | None], W], *, ttl_ms: int | None = None, timeout_s: float = 10.0
+        self, key: Text, function: Callable[[V | None], W], *, ttl_ms: int | None = None, timeout_s: float | None = None
     ) -> V:
         calls = SimpleQueue[Call | None]()
         arguments = (KeyspaceHandle.update, key, in_waiting_thread(function, calls))
@@ -464,10 +466,10 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     def session(self, ttl_ms: int = 10_000) -> BlockingSession[W]:
         return BlockingSession(self._call(KeyspaceHandle.session, ttl_ms), self._background)
 
-    def transaction(self) -> BlockingHandleTransaction[V, W]:
-        return BlockingHandleTransaction(self._call(KeyspaceHandle.transaction), self._background)
+    def transaction(self, *, timeout_s: float | None = None) -> BlockingHandleTransaction[V, W]:
+        return BlockingHandleTransaction(self._call(KeyspaceHandle.transaction, timeout_s=timeout_s), self._background)
 
-    def run(self, work: Callable[[BlockingHandleTransaction[V, W]], T], *, timeout_s: float = 10.0) -> T:
+    def run(self, work: Callable[[BlockingHandleTransaction[V, W]], T], *, timeout_s: float | None = None) -> T:
         background, calls = self._background, SimpleQueue[Call | None]()
         work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingHandleTransaction(tx, background)), calls)
         returned: T = background.run(self._invoke(KeyspaceHandle.run, work_in_this_thread, timeout_s=timeout_s), calls)

@@ -237,7 +237,7 @@ class Knobs(InternalKnobs):
     # ---- For operators: requests ----
 
     client_timeout_s: float = 10.0
-    """Time limit for a call of the Python client."""
+    """Time limit for a request of the Python client, unless `connect` or the call has a `timeout_s`."""
     inbox_wait_ms: int = 100
     """A plain request that has waited this long for a turn fails with OVERLOADED."""
     dedup_window_ms: int = 3_600_000

@@ -41,14 +41,14 @@ class Administration:
     sizes: Sizes
 
     @abstractmethod
-    async def call(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]: ...
+    async def call(self, verb: str, fields: dict[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]: ...
 
     @abstractmethod
-    async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]: ...
+    async def admin(self, verb: str, fields: dict[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]: ...
 
-    async def health(self) -> Health:
+    async def health(self, *, timeout_s: float | None = None) -> Health:
         """Return one node's view of the cluster's health."""
-        health = shaped(await self.call("health", {}), Health)
+        health = shaped(await self.call("health", {}, timeout_s=timeout_s), Health)
         if self.sizes.value > health.value_bytes_max:  # no node can know this
             health.status = "degraded"
             health.reasons.append(
@@ -57,21 +57,21 @@ class Administration:
             )
         return health
 
-    async def stats(self) -> ClusterStats:
+    async def stats(self, *, timeout_s: float | None = None) -> ClusterStats:
         """Return cluster totals and the latest report of every node, group and shard."""
-        return shaped(await self.call("stats", {}), ClusterStats)
+        return shaped(await self.call("stats", {}, timeout_s=timeout_s), ClusterStats)
 
-    async def get_cluster_stats(self) -> ClusterStats:
+    async def get_cluster_stats(self, *, timeout_s: float | None = None) -> ClusterStats:
         """Return the same as `stats`."""
-        return await self.stats()
+        return await self.stats(timeout_s=timeout_s)
 
-    async def is_cluster_healthy(self) -> bool:
+    async def is_cluster_healthy(self, *, timeout_s: float | None = None) -> bool:
         """Return whether `health` reports the status "ok": every shard is served, and no replica is missing."""
-        return (await self.health()).status == "ok"
+        return (await self.health(timeout_s=timeout_s)).status == "ok"
 
-    async def map(self, *, cached: bool = False) -> PublicMap:
+    async def map(self, *, cached: bool = False, timeout_s: float | None = None) -> PublicMap:
         """Return the current shard map from the store or, if `cached`, a node's copy, which may be outdated."""
-        return shaped(await self.call("map", {"cached": True} if cached else {}), PublicMap)
+        return shaped(await self.call("map", {"cached": True} if cached else {}, timeout_s=timeout_s), PublicMap)
 
     async def create_keyspace(
         self,
@@ -87,13 +87,14 @@ class Administration:
         history_s: int | None = None,
         default_ttl_ms: int | None = None,
         quota_bytes: int | None = None,
+        timeout_s: float | None = None,
     ) -> CreatedKeyspace:
         """Create a keyspace. Return its settings and the ids of its `shards` once they are served.
 
         It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
         spread evenly over `shards` shards and scans are not in key order. The shards are spread over the groups
         unless `group` is given. An unused group id creates a group. `min_copies` lets QUORUM do with fewer disks than
-        a majority of the replication factor. For the last three arguments see `configure_keyspace`.
+        a majority of the replication factor. For history, TTL and quota see `configure_keyspace`.
         """
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
@@ -108,7 +109,9 @@ class Administration:
             "default_ttl_ms": default_ttl_ms,
             "quota_bytes": quota_bytes,
         }
-        reply = await self.admin("create_keyspace", fields | {k: v for k, v in given.items() if v is not None})
+        reply = await self.admin(
+            "create_keyspace", fields | {k: v for k, v in given.items() if v is not None}, timeout_s=timeout_s
+        )
         return shaped(reply, CreatedKeyspace)
 
     async def configure_keyspace(
@@ -118,6 +121,7 @@ class Administration:
         history_s: int | LeftOut | None = LEFT_OUT,
         default_ttl_ms: int | LeftOut | None = LEFT_OUT,
         quota_bytes: int | LeftOut | None = LEFT_OUT,
+        timeout_s: float | None = None,
     ) -> PublicKeyspace:
         """Change the limits of a keyspace, and return its settings. None removes a limit; the others stay.
 
@@ -129,14 +133,21 @@ class Administration:
         check_scope(keyspace, None)
         limits = {"history_s": history_s, "default_ttl_ms": default_ttl_ms, "quota_bytes": quota_bytes}
         changes = {name: limit for name, limit in limits.items() if limit is not LEFT_OUT}
-        return shaped(await self.admin("config", {"keyspace": keyspace, **changes}), PublicKeyspace)
+        return shaped(
+            await self.admin("config", {"keyspace": keyspace, **changes}, timeout_s=timeout_s), PublicKeyspace
+        )
 
-    async def delete_keyspace(self, keyspace: str, *, force: bool = False) -> DeletedKeyspace:
+    async def delete_keyspace(
+        self, keyspace: str, *, force: bool = False, timeout_s: float | None = None
+    ) -> DeletedKeyspace:
         """Delete a keyspace and its shards. Raises PreconditionFailed if it has keys and `force` is not set.
 
         `keys` in the result is the number of deleted keys, or None if a shard was unavailable.
         """
-        return shaped(await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force}), DeletedKeyspace)
+        return shaped(
+            await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force}, timeout_s=timeout_s),
+            DeletedKeyspace,
+        )
 
     async def stage_keyspace(
         self,

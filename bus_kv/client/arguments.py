@@ -12,7 +12,9 @@ from bus_kv.protocol.batch import LEFT_OUT, Condition
 from bus_kv.routing.strategies import STRATEGIES
 from bus_kv.subjects import is_id
 
-Text: TypeAlias = str | bytes
+Text: TypeAlias = str | bytes | bytearray | memoryview
+
+TIMEOUT_S_MAX = 1e9
 
 
 def as_bytes(text: object, name: str = "a key") -> bytes:
@@ -20,8 +22,8 @@ def as_bytes(text: object, name: str = "a key") -> bytes:
         return text
     if isinstance(text, str):
         return text.encode()
-    if isinstance(text, bytes):
-        return bytes(text)
+    if isinstance(text, bytes | bytearray | memoryview):
+        return bytes(text)  # a copy, because the caller may reuse its buffer before a retry
     raise _wrong_kind(name, "str or bytes", text)
 
 
@@ -34,7 +36,7 @@ def as_key(key: Text) -> bytes:
 
 def as_many(keys: Iterable[Text], name: str = "keys") -> Iterable[Text]:
     """Reject a single key, which would be iterated character by character."""
-    if isinstance(keys, str | bytes):
+    if isinstance(keys, Text):
         raise _wrong_kind(name, "a list of keys", keys)
     return keys
 
@@ -50,6 +52,21 @@ def as_condition(if_version: Condition, *, if_absent: bool = False) -> Condition
     if not isinstance(if_version, tuple | list):
         raise _wrong_kind("if_version", "a version or None", if_version)
     return b.as_version(if_version)
+
+
+def as_timeout(timeout_s: float) -> float:
+    if isinstance(timeout_s, bool) or not isinstance(timeout_s, (int, float)):
+        raise _wrong_kind("timeout_s", "a number of seconds", timeout_s)
+    if not timeout_s > 0:
+        raise MalformedRequest(f"timeout_s must be greater than 0, not {timeout_s}")
+    return min(timeout_s, TIMEOUT_S_MAX)
+
+
+def with_bytes(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a request or an operation with buffers as bytes. CBOR would make a list of a memoryview."""
+    if not isinstance(fields, dict) or {bytearray, memoryview}.isdisjoint(map(type, fields.values())):
+        return fields
+    return {name: bytes(v) if isinstance(v, bytearray | memoryview) else v for name, v in fields.items()}
 
 
 def check_scope(keyspace: str, consistency: str | None) -> None:

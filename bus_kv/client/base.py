@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
@@ -11,15 +12,25 @@ from typing import Any, Self
 
 from bus_kv.client import queries
 from bus_kv.client.admin import Administration
-from bus_kv.client.arguments import Text, as_key, check_kind, check_scope, check_strategy, check_whole
+from bus_kv.client.arguments import (
+    Text,
+    as_key,
+    as_timeout,
+    check_kind,
+    check_scope,
+    check_strategy,
+    check_whole,
+    with_bytes,
+)
 from bus_kv.client.calls import PendingCall
 from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.locks import Tenures
+from bus_kv.client.queries import TimeLimit
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
 from bus_kv.client.transactions import KeyLocks
 from bus_kv.errors import BusKVError, ClientClosed, Forbidden, MalformedRequest, OutcomeUnknown, ShardUnavailable
-from bus_kv.knobs import Knobs
+from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.shard_map import ShardMap, from_public
@@ -32,6 +43,7 @@ from bus_kv.subjects import Subjects, is_id, keyspace_of_inbox
 
 log = logging.getLogger("bus_kv.client")
 
+OPEN_S = 10.0
 CLOSE_S = 2.0
 """Time that `close` waits for unfinished writes; about twice the duration of a failover."""
 RESTART_PAUSE_S = 0.01
@@ -39,13 +51,22 @@ RESTART_PAUSE_S = 0.01
 
 
 class ClientBase(Administration):
-    def __init__(self, options: ConnectOptions, knobs: Knobs, client_id: str, load_balance: str | None = None) -> None:
+    def __init__(
+        self,
+        options: ConnectOptions,
+        knobs: Knobs,
+        client_id: str,
+        load_balance: str | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
         self._options, self._knobs, self._id = options, knobs, client_id
         self._load_balance = load_balance
+        self.timeout_s = None if timeout_s is None else as_timeout(timeout_s)
+        """The default for the `timeout_s` of a call."""
         self._clock = Clock()
         self._metrics = ClientMetrics(self._clock)
         self._bus = NatsBus(options, self._on_restored)
-        self._status = queries.BusStatusClient(self.call, knobs.client_timeout_s)
+        self._status = queries.BusStatusClient(self.call, self.timeout_s or knobs.client_timeout_s)
         self._session: Session
         self._driver: Driver
         self._loop: asyncio.AbstractEventLoop
@@ -77,6 +98,14 @@ class ClientBase(Administration):
             self._turn_ns = self._clock.now_ns()
             self._driver.wake()
         return self._turn_ns
+
+    def _timeout_ns(self, timeout_s: float | None) -> int:
+        """Return the time limit of a call that begins now, or 0 if neither it nor the client has one."""
+        timeout_s = self.timeout_s if timeout_s is None else as_timeout(timeout_s)
+        if timeout_s is None:
+            return 0
+        self._turn_ns = self._clock.now_ns()  # earlier callers of this turn may have taken longer than the limit
+        return math.ceil(timeout_s * SECOND_NS)
 
     def _complete(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
         """Complete the futures of these handles. Cancelled callers are skipped."""
@@ -111,22 +140,26 @@ class ClientBase(Administration):
         """Return a new, unique request_id."""
         return self._session.new_request_id()
 
-    async def call(self, verb: str, fields: dict[str, Any], *, node: str = "") -> dict[str, Any]:
+    async def call(
+        self, verb: str, fields: dict[str, Any], *, node: str = "", timeout_s: float | None = None
+    ) -> dict[str, Any]:
         """Send a verb of docs/reference/requests.md to any node. Return the reply's fields, or raise its error.
 
         With `node`, the request goes to that node and is not retried.
         """
-        return await self._send_call(self._session.call, verb, fields, node)
+        return await self._send_call(self._session.call, verb, fields, node, timeout_ns=self._timeout_ns(timeout_s))
 
-    async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+    async def admin(self, verb: str, fields: dict[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]:
         """Send an admin verb to the active coordinator. Return its reply once the change is in effect.
 
-        Raises the reply's error, NoCoordinator if none is running, or OutcomeUnknown after 12 s without a reply.
+        Raises the reply's error, NoCoordinator if none is running, or OutcomeUnknown after `timeout_s` seconds without
+        a reply. The default is 12, whatever the timeout of `connect`.
         """
-        return await self._send_call(self._session.administer, verb, fields)
+        timeout_ns = 0 if timeout_s is None else self._timeout_ns(timeout_s)
+        return await self._send_call(self._session.administer, verb, fields, timeout_ns=timeout_ns)
 
     async def _send_call(
-        self, send: Callable[..., PendingCall], verb: str, fields: dict[str, Any], *node: str
+        self, send: Callable[..., PendingCall], verb: str, fields: dict[str, Any], *node: str, timeout_ns: int
     ) -> dict[str, Any]:
         check_kind("verb", verb, str)
         if not isinstance(fields, dict):
@@ -137,7 +170,7 @@ class ClientBase(Administration):
         trace = "" if self._tracer is None else self._tracer.begin_call(future, verb, fields)
         keyspace, began_ns, failure = fields.get("keyspace", "default"), self._clock.now_ns(), None
         try:
-            call = send(verb, fields, future, began_ns, trace, *node)
+            call = send(verb, with_bytes(fields), future, began_ns, trace, *node, timeout_ns=timeout_ns)
             self._driver.wake()
             return await future
         except asyncio.CancelledError:
@@ -161,46 +194,47 @@ class ClientBase(Administration):
         check_strategy(strategy)
         self._session.peers.use_strategy(strategy)
 
-    async def select_node_for_key(self, key: Text, *, keyspace: str = "default") -> str:
+    async def select_node_for_key(self, key: Text, *, keyspace: str = "default", timeout_s: float | None = None) -> str:
         """Return the node that the strategy chooses for a read of this key. Without a strategy, use round-robin.
 
         Raises KeyspaceUnknown, NoShard, or ShardUnavailable if no replica is up.
         """
         encoded = as_key(key)
         check_scope(keyspace, None)
-        map = await self._known_map()
+        map = await self._known_map(timeout_s)
         nodes = map.nodes_of(map.groups[shard_of(encoded, keyspace, map).group])
         chosen = self._session.peers.rank(nodes, encoded, 1, self._clock.now_ns())
         if not chosen:
             raise ShardUnavailable("no replica of this key is up; see `bus-kv status`")
         return chosen[0]
 
-    async def select_replica_nodes(self, count: int) -> list[str]:
+    async def select_replica_nodes(self, count: int, *, timeout_s: float | None = None) -> list[str]:
         """Return `count` distinct nodes chosen by the strategy, or fewer if fewer are up."""
         check_whole("count", count, 1, 2**31)
-        nodes = (await self._known_map()).nodes.values()
+        nodes = (await self._known_map(timeout_s)).nodes.values()
         return self._session.peers.rank(nodes, b"", count, self._clock.now_ns())
 
-    async def _known_map(self) -> ShardMap:
+    async def _known_map(self, timeout_s: float | None = None) -> ShardMap:
         if self._session.map is not None:
             return self._session.map
-        map = from_public(await self.map())
+        map = from_public(await self.map(timeout_s=timeout_s))
         if self._session.map is None:
             self._session.on_map(map, self._clock.now_ns())
             self._driver.wake()
         return map
 
-    async def _call_live_node(self, verb: str, fields: dict[str, object]) -> object:
+    async def _call_live_node(self, verb: str, fields: dict[str, object], *, timeout_s: float | None = None) -> object:
         """Like `call`, but read the map first, so that the session can avoid the nodes that are down."""
+        limit = TimeLimit(timeout_s)
         with suppress(Forbidden):
-            await self._known_map()
-        return await self.call(verb, fields)
+            await self._known_map(limit.left_s)
+        return await self.call(verb, fields, timeout_s=limit.left_s)
 
     # ---- opening, closing and recovery ----
 
     async def __aenter__(self) -> Self:
         if self._task is None:
-            await self.open()
+            await self.open(self.timeout_s or OPEN_S)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -209,7 +243,7 @@ class ClientBase(Administration):
     def __await__(self) -> Generator[Any, Any, Self]:
         return self.__aenter__().__await__()
 
-    async def open(self, deadline_s: float = 10.0) -> None:
+    async def open(self, deadline_s: float = OPEN_S) -> None:
         self._loop = asyncio.get_running_loop()
         await self._bus.open(deadline_s)
         payload = self._bus.max_payload_bytes
@@ -222,7 +256,13 @@ class ClientBase(Administration):
         self._bus.on_max_payload = self._resize
         self._session.status, self._session.measure = self._status, self._metrics.record
         self._session.peers.use_strategy(self._load_balance)
-        self._driver = Driver(self._session, self._bus, self._clock, inbox_messages_max=self._knobs.inbox_messages_max)
+        self._driver = Driver(
+            self._session,
+            self._bus,
+            self._clock,
+            inbox_messages_max=self._knobs.inbox_messages_max,
+            on_stalled=self._on_stalled,
+        )
         try:
             await self._bus.receive_replies(self._driver.offer)
         except (Forbidden, asyncio.CancelledError):
@@ -245,19 +285,23 @@ class ClientBase(Administration):
         Calls in progress and later calls raise ClientClosed, or a non-retriable OutcomeUnknown for a write that may
         have been applied. If the cluster replies within 2 s, none of these writes takes effect after `close`
         returns. Sessions and waits for locks end first. A block that holds a lock is cancelled, and releases it.
+        A shorter timeout of `connect` replaces the 2 s.
         """
-        await self.tenures.end()
+        wait_s = min(self.timeout_s or CLOSE_S, CLOSE_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.timeout_s):
+                await self.tenures.end()
         if self._task is not None and not self._closed:
             self._on_closed()
             resolved = self._loop.create_future()
             if self._session.resolve_writes(resolved, self._clock.now_ns()):
                 self._driver.wake()
-                await asyncio.wait([resolved], timeout=CLOSE_S)
+                await asyncio.wait([resolved], timeout=wait_s)
         if self._task is not None:
             self.tenures.cancel()
             self._task.cancel()
             await asyncio.wait([self._task], timeout=1.0)
-        await self._bus.close()
+        await self._bus.close(wait_s)
 
     def _resize(self, max_payload_bytes: int) -> None:
         self.sizes = self._session.sizes = Sizes(max_payload_bytes)
@@ -268,6 +312,10 @@ class ClientBase(Administration):
         if not self._closed:
             self._session.reconnected(self._clock.now_ns(), has_moved=self._bus.has_moved)
             self._driver.wake()
+
+    def _on_stalled(self, is_stalled: bool) -> None:
+        self._session.set_stalled(is_stalled, self._clock.now_ns())
+        self._driver.wake()
 
     def _on_closed(self) -> None:
         self._closed = "the client was closed: open another one"

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX, Knobs, extra_time_ns
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
@@ -35,6 +36,8 @@ class PendingCall(Retried):
     request_id: str | None = None
     only_node: str = ""
     """The node that the caller named, if any."""
+    timeout_ns: int = 0
+    """The caller's time limit, or 0 for that of the verb."""
     to_coordinator: bool = False
     is_resolving: bool = False
     """Whether the call repeats an unfinished write to learn its outcome. Later writes wait for that (C11)."""
@@ -46,6 +49,9 @@ class PendingCall(Retried):
 
     # Set by `prepare`:
     deadline_ns: int = 0
+    """No retry begins after this time."""
+    end_ns: int = NEVER_NS
+    """The caller's deadline, which also ends an attempt."""
     attempt_ns: int = 0
     """Upper bound of the timeout of one attempt."""
     is_long: bool = False
@@ -61,18 +67,21 @@ class PendingCall(Retried):
     def prepare(self, knobs: Knobs) -> None:
         """Encode the call and set its time limits. A transaction that its group completes needs neither."""
         verb, fields, size = self.verb, self.fields, len(self.body)
+        wait_ms = fields.get("wait_ms") if verb == "changes" else 0
+        wait_ns = wait_ms * MILLISECOND_NS if type(wait_ms) is int else 0
+        if self.timeout_ns:
+            self.end_ns = self.began_ns + wait_ns + self.timeout_ns
         if self.to_coordinator:
-            self.attempt_ns = knobs.client_attempt_ms * MILLISECOND_NS if self.is_read else ADMIN_TIMEOUT_NS
-            self.deadline_ns = self.began_ns + ADMIN_TIMEOUT_NS
+            timeout_ns = self.timeout_ns or ADMIN_TIMEOUT_NS
+            self.attempt_ns = knobs.client_attempt_ms * MILLISECOND_NS if self.is_read else timeout_ns
+            self.deadline_ns = self.began_ns + timeout_ns
             return
         attempt_ns, timeout_ns = _timeouts_ns(self.traits, knobs)
         if "piece" in fields:
             attempt_ns = timeout_ns
-        if verb == "changes" and type(wait_ms := fields.get("wait_ms")) is int:
-            attempt_ns += wait_ms * MILLISECOND_NS
         extra_ns = _transaction_time_ns(fields, size) if self.is_atomic else 0
-        self.attempt_ns = attempt_ns + extra_ns
-        self.deadline_ns = self.began_ns + (0 if self.only_node else timeout_ns + extra_ns)
+        self.attempt_ns = attempt_ns + wait_ns + extra_ns
+        self.deadline_ns = self.began_ns + (0 if self.only_node else self.timeout_ns or timeout_ns + extra_ns)
         self.is_long = self.traits.kind == "poll" or extra_ns > 0
 
     @cached_property

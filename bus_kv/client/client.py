@@ -12,7 +12,9 @@ import secrets
 from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate, repeat
 from typing import Any, overload
 
@@ -28,6 +30,7 @@ from bus_kv.client.arguments import (
     check_scope,
     check_strategy,
     check_whole,
+    with_bytes,
 )
 from bus_kv.client.base import ClientBase
 from bus_kv.client.handles import (
@@ -42,7 +45,7 @@ from bus_kv.client.handles import (
     typed_watch,
 )
 from bus_kv.client.locks import Election, KeySession, Lock
-from bus_kv.client.queries import SqlParameters
+from bus_kv.client.queries import SqlParameters, TimeLimit
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.transactions import Result, Transaction, read_snapshot, run_in_transaction
 from bus_kv.client.watch import Watch
@@ -68,6 +71,7 @@ def connect(
     *,
     name: str | None = None,
     root: str | None = None,
+    timeout_s: float | None = None,
     options: ConnectOptions | None = None,
     knobs: Knobs | None = None,
     client_id: str | None = None,
@@ -81,15 +85,19 @@ def connect(
     and inbox_prefix. Defaults come from the `BUS_KV_*` environment variables. `client_id` must never be reused; the
     default is random. For `load_balance`, see the method `set_load_balance_strategy`.
 
+    `timeout_s` limits the time to connect, and is the default for the `timeout_s` of each call: see `Client`.
+
     History, the oplog and the console show `name` with this client's writes, as in `checkout@11633c112452ce55`. It has
     1 to 31 letters, digits, `_`, `.` and `-`. Any number of clients may have the same name, and nothing verifies it.
 
     A user with the rights of one keyspace passes the `inbox_prefix` that `bus-kv permissions --keyspace` prints. The
     prefix names the keyspace. Calls for any other keyspace raise Forbidden.
 
-    Raises ConnectionConfigError, CredentialsRefused or Forbidden at once, and BusUnreachable after 10 s.
+    Raises ConnectionConfigError, CredentialsRefused or Forbidden at once, and BusUnreachable after `timeout_s` or 10 s.
     """
     check_strategy(load_balance)
+    if not isinstance(knobs, Knobs | None):
+        raise TypeError("for a timeout, pass timeout_s=SECONDS; for other settings, knobs=bus_kv.knobs.Knobs(NAME=…)")
     if options is None:
         nats = servers if servers is None or isinstance(servers, str) else ",".join(servers)
         flags = {"nats": nats, "root": root, **connection}
@@ -105,19 +113,22 @@ def connect(
         if not b.shown_name(client_id):
             raise MalformedRequest(f"name must have 1 to 31 letters, digits, _, . and -, not {name!r}")
         options = replace(options, name=options.name or name)
-    return Client(options, knobs or Knobs(), client_id or secrets.token_hex(16), load_balance)
+    return Client(options, knobs or Knobs(), client_id or secrets.token_hex(16), load_balance, timeout_s)
 
 
 class Client(ClientBase):
     """A connection to a cluster. Any number of tasks on one event loop may share it; concurrent calls are batched.
 
-    Keys and values are `bytes`, or `str` encoded as UTF-8. A key has 1 to 4,096 bytes. A value has up to
-    `sizes.value` bytes, just under 1 MiB with a default NATS server. `consistency` is "one", "quorum" or "all", and
-    defaults to the keyspace's level.
+    Keys and values are `bytes`, `bytearray` or `memoryview`, or `str` encoded as UTF-8. A key has 1 to 4,096 bytes. A
+    value has up to `sizes.value` bytes, just under 1 MiB with a default NATS server. `consistency` is "one", "quorum"
+    or "all", and defaults to the keyspace's level.
 
     An invalid argument raises TypeError or ValueError before anything is sent. Every other failure is a BusKVError.
-    The client retries for `client_timeout_s` (default 10 s). If the error's `definite` is False, as with
-    OutcomeUnknown, the write may have been applied.
+    If its `definite` is False, as with OutcomeUnknown, the write may have been applied.
+
+    `timeout_s` limits a call with all its retries, in seconds; in `scan` and `history` it limits each page. It defaults
+    to that of `connect`. Without either, each request has 10 s, and SQL, pages and large transactions have more.
+    At the timeout a call raises its last failure, usually ShardUnavailable, or OutcomeUnknown if a write was sent.
     """
 
     @overload
@@ -137,14 +148,17 @@ class Client(ClientBase):
 
     # ---- get and put ----
 
-    async def get(self, key: Text, *, consistency: str | None = None, keyspace: str = "default") -> Entry:
+    async def get(
+        self, key: Text, *, consistency: str | None = None, keyspace: str = "default", timeout_s: float | None = None
+    ) -> Entry:
         """Read a key. If it does not exist, the entry's `found` is False. A read at "one" may be stale."""
         encoded = as_key(key)
         if consistency is not None or keyspace != "default":
             check_scope(keyspace, consistency)
+        timeout_ns = 0 if timeout_s is None and self.timeout_s is None else self._timeout_ns(timeout_s)
         future: asyncio.Future[Entry] = self._new_future()
         trace = "" if self._tracer is None else self._start_span(future, "get", keyspace)
-        self._session.get(encoded, future, self._request_turn(), keyspace, consistency, trace)
+        self._session.get(encoded, future, self._request_turn(), keyspace, consistency, trace, timeout_ns)
         return await future
 
     async def put(
@@ -159,6 +173,7 @@ class Client(ClientBase):
         keyspace: str = "default",
         request_id: str | None = None,
         expires_at: int | None = None,
+        timeout_s: float | None = None,
     ) -> Receipt:
         """Write a key. With `ttl_ms`, the key expires after that many milliseconds.
 
@@ -175,8 +190,10 @@ class Client(ClientBase):
             condition = as_condition(if_version, if_absent=if_absent)
         name, encoded = as_key(key), as_bytes(value, "a value")
         if len(encoded) > self._value_bytes_max:
-            await self._check_large(encoded)
-        return await self._write(b.PUT, name, encoded, keyspace, consistency, condition, ttl_ms, request_id, expires_at)
+            await self._check_large(encoded, timeout_s)
+        return await self._write(
+            b.PUT, name, encoded, keyspace, consistency, condition, ttl_ms, request_id, timeout_s, expires_at
+        )
 
     async def _write(
         self,
@@ -188,6 +205,7 @@ class Client(ClientBase):
         condition: Condition,
         ttl_ms: int | None,
         request_id: str | None,
+        timeout_s: float | None,
         expires_at: int | None = None,
     ) -> Receipt:
         if consistency is not None or keyspace != "default":
@@ -201,13 +219,16 @@ class Client(ClientBase):
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
         if request_id is not None:
             body = Body(key=key, value=value, keyspace=keyspace, consistency=consistency, ttl_ms=ttl_ms)
-            return await self._write_with_id(request_id, kind, body, condition)
+            return await self._write_with_id(request_id, kind, body, condition, timeout_s)
+        timeout_ns = 0 if timeout_s is None and self.timeout_s is None else self._timeout_ns(timeout_s)
         future: asyncio.Future[Receipt] = self._new_future()
         trace = ""
         if self._tracer is not None:
             trace = self._start_span(future, b.KIND_NAMES[kind], keyspace)
         now_ns = self._request_turn()
-        self._session.write(kind, key, value, future, now_ns, keyspace, consistency, condition, ttl_ms, trace)
+        self._session.write(
+            kind, key, value, future, now_ns, keyspace, consistency, condition, ttl_ms, trace, timeout_ns
+        )
         try:
             return await future
         except asyncio.CancelledError:
@@ -219,9 +240,11 @@ class Client(ClientBase):
                 raise
             raise error.advising("write the key again") from None
 
-    async def _check_large(self, value: bytes) -> None:
+    async def _check_large(self, value: bytes, timeout_s: float | None) -> None:
         """Raise ValueTooLarge, unless a reload of the server has raised max_payload enough."""
-        await self._bus.check_max_payload()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TimeLimit(timeout_s, self.timeout_s).left_s):
+                await self._bus.check_max_payload()
         b.check_values([value], self._value_bytes_max)
 
     # ---- other single-key writes ----
@@ -234,10 +257,11 @@ class Client(ClientBase):
         if_version: Condition = LEFT_OUT,
         keyspace: str = "default",
         request_id: str | None = None,
+        timeout_s: float | None = None,
     ) -> Receipt:
         """Delete a key. If it does not exist, the receipt has `found` False and no version. Options are as in `put`."""
         return await self._write(
-            b.DELETE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id
+            b.DELETE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id, timeout_s
         )
 
     async def purge(
@@ -248,6 +272,7 @@ class Client(ClientBase):
         if_version: Condition = LEFT_OUT,
         keyspace: str = "default",
         request_id: str | None = None,
+        timeout_s: float | None = None,
     ) -> Receipt:
         """Delete a key with all its past values, even if it is deleted or expired already. Options are as in `put`.
 
@@ -256,7 +281,7 @@ class Client(ClientBase):
         `found` says whether the key existed. Files and older backups keep the bytes: see docs/how-to/purge.md.
         """
         return await self._write(
-            b.PURGE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id
+            b.PURGE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id, timeout_s
         )
 
     async def touch(
@@ -268,13 +293,14 @@ class Client(ClientBase):
         if_version: Condition = LEFT_OUT,
         keyspace: str = "default",
         request_id: str | None = None,
+        timeout_s: float | None = None,
     ) -> Receipt:
         """Set a key's TTL in milliseconds, or remove it with None. Other options are as in `put`.
 
         If the key does not exist, the receipt has `found` False and no version.
         """
         return await self._write(
-            TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms, request_id
+            TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms, request_id, timeout_s
         )
 
     async def refresh(
@@ -286,6 +312,7 @@ class Client(ClientBase):
         consistency: str | None = None,
         keyspace: str = "default",
         request_id: str | None = None,
+        timeout_s: float | None = None,
     ) -> Receipt:
         """Keep a key for at least `ttl_ms` more milliseconds, if it still has this version.
 
@@ -297,7 +324,9 @@ class Client(ClientBase):
         """
         check_kind("ttl_ms", ttl_ms, int)
         condition = b.as_version(version)
-        return await self._write(b.REFRESH, as_key(key), None, keyspace, consistency, condition, ttl_ms, request_id)
+        return await self._write(
+            b.REFRESH, as_key(key), None, keyspace, consistency, condition, ttl_ms, request_id, timeout_s
+        )
 
     async def incr(
         self,
@@ -308,6 +337,7 @@ class Client(ClientBase):
         consistency: str | None = None,
         keyspace: str = "default",
         request_id: str | None = None,
+        timeout_s: float | None = None,
     ) -> Count:
         """Atomically add `by` to a key's value, a decimal integer of any length. An absent key counts as 0.
 
@@ -315,12 +345,14 @@ class Client(ClientBase):
         """
         check_kind("by", by, int)
         count = await self._write(
-            INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms, request_id
+            INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms, request_id, timeout_s
         )
         assert isinstance(count, Count)
         return count
 
-    async def _write_with_id(self, request_id: str, kind: int, body: Body, condition: Condition) -> Receipt:
+    async def _write_with_id(
+        self, request_id: str, kind: int, body: Body, condition: Condition, timeout_s: float | None
+    ) -> Receipt:
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
         check_kind("request_id", request_id, str)
         parse_request_id(request_id)
@@ -328,7 +360,8 @@ class Client(ClientBase):
         fields = given(**body) | given(by=by)
         fields |= Body(ttl_ms=body["ttl_ms"]) if kind == TOUCH else {}  # null removes the TTL
         fields |= {} if condition is LEFT_OUT else Body(if_version=condition)
-        reply = await queries.OPERATION[b.KIND_NAMES[kind]].send(self.call, fields | given(request_id=request_id))
+        call = partial(self.call, timeout_s=timeout_s)
+        reply = await queries.OPERATION[b.KIND_NAMES[kind]].send(call, fields | given(request_id=request_id))
         version = b.as_version(reply["version"]) if reply["version"] else None
         receipt = (reply["shard"], version, reply["found"], reply["consistency"], self._status)
         return Count(*receipt, text=value.decode()) if (value := reply.get("value")) else Receipt(*receipt)
@@ -343,6 +376,7 @@ class Client(ClientBase):
         ttl_ms: int | None = None,
         keyspace: str = "default",
         expires_at: Mapping[Any, int] | None = None,
+        timeout_s: float | None = None,
     ) -> list[Receipt]:
         """Write any number of keys, not atomically. Return the receipts in order.
 
@@ -358,7 +392,7 @@ class Client(ClientBase):
         keys = [as_bytes(key) for key, _ in pairs]
         values = [as_bytes(value, "a value") for _, value in pairs]
         if len(longest := max(values, key=len, default=b"")) > self._value_bytes_max:
-            await self._check_large(longest)
+            await self._check_large(longest, timeout_s)
         ttls_ms = {} if ttl_ms is None else dict.fromkeys(keys, ttl_ms)
         if expires_at is not None:
             if not isinstance(expires_at, Mapping):
@@ -366,21 +400,31 @@ class Client(ClientBase):
             for key, time_ms in expires_at.items():
                 check_whole("expires_at", time_ms, 1, b.EXPIRES_AT_MAX)
                 ttls_ms[as_bytes(key)] = -time_ms
-        return await self._submit_many(b.PUT, keys, values, keyspace, consistency, ttls_ms)
+        return await self._submit_many(b.PUT, keys, values, keyspace, consistency, timeout_s, ttls_ms)
 
     async def get_many(
-        self, keys: Iterable[Text], *, consistency: str | None = None, keyspace: str = "default"
+        self,
+        keys: Iterable[Text],
+        *,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        timeout_s: float | None = None,
     ) -> list[Entry]:
         """Return the entries of any number of keys, in order. For a point-in-time read, use `snapshot`."""
         names = [*map(as_bytes, as_many(keys))]
-        return await self._submit_many(b.GET, names, [None] * len(names), keyspace, consistency)
+        return await self._submit_many(b.GET, names, [None] * len(names), keyspace, consistency, timeout_s)
 
     async def delete_many(
-        self, keys: Iterable[Text], *, consistency: str | None = None, keyspace: str = "default"
+        self,
+        keys: Iterable[Text],
+        *,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        timeout_s: float | None = None,
     ) -> list[Receipt]:
         """Delete any number of keys, not atomically. Receipts and failures are as in `put_many`."""
         names = [*map(as_bytes, as_many(keys))]
-        return await self._submit_many(b.DELETE, names, [None] * len(names), keyspace, consistency)
+        return await self._submit_many(b.DELETE, names, [None] * len(names), keyspace, consistency, timeout_s)
 
     async def refresh_many(
         self,
@@ -389,6 +433,7 @@ class Client(ClientBase):
         ttl_ms: int,
         consistency: str | None = None,
         keyspace: str = "default",
+        timeout_s: float | None = None,
     ) -> list[bytes]:
         """Refresh any number of keys, each at its version. Return those that are absent or have another version.
 
@@ -397,7 +442,9 @@ class Client(ClientBase):
         check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
         wanted = {as_bytes(key): b.as_version(version) for key, version in versions.items()}
         keys, ttls_ms = [*wanted], dict.fromkeys(wanted, ttl_ms)
-        outcomes = await self._submit_many(b.REFRESH, keys, [None] * len(keys), keyspace, consistency, ttls_ms, wanted)
+        outcomes = await self._submit_many(
+            b.REFRESH, keys, [None] * len(keys), keyspace, consistency, timeout_s, ttls_ms, wanted
+        )
         return [key for key, outcome in zip(keys, outcomes, strict=True) if isinstance(outcome, BusKVError)]
 
     async def _submit_many(
@@ -407,6 +454,7 @@ class Client(ClientBase):
         values: Sequence[bytes | None],
         keyspace: str,
         consistency: str | None,
+        timeout_s: float | None,
         ttls_ms: Mapping[bytes, int] | None = None,
         versions: Mapping[bytes, b.Version] | None = None,
     ) -> list[Any]:
@@ -414,6 +462,7 @@ class Client(ClientBase):
         check_scope(keyspace, consistency)
         if keys:
             b.check_keys(keys)
+        limit = TimeLimit(timeout_s, self.timeout_s)
         in_flight: deque[_Slice] = deque()
         outcomes: list[Any] = []
         try:
@@ -423,6 +472,7 @@ class Client(ClientBase):
                 chunk, trace = _Slice(keys[start:end], self._new_future()), ""
                 if self._tracer is not None:
                     trace = self._start_span(chunk.future, b.KIND_NAMES[kind], keyspace, len(chunk.keys))
+                timeout_ns = self._timeout_ns(limit.left_s)
                 self._session.submit_many(
                     kind,
                     chunk.keys,
@@ -434,6 +484,7 @@ class Client(ClientBase):
                     ttls_ms,
                     trace,
                     versions,
+                    timeout_ns,
                 )
                 in_flight.append(chunk)
                 if end < len(keys):
@@ -467,6 +518,7 @@ class Client(ClientBase):
         consistency: str | None = None,
         keyspace: str = "default",
         page_size: int = 1000,
+        timeout_s: float | None = None,
     ) -> AsyncIterator[Entry]:
         """Iterate in key order over [start, end) or a prefix, up to `limit` entries (default: all).
 
@@ -479,7 +531,8 @@ class Client(ClientBase):
         check_limit(limit)
         check_whole("page_size", page_size, 1, SCAN_LIMIT_MAX)
         fields |= given(reverse=reverse, keys_only=keys_only)
-        replies = queries.pages(self.call, queries.SCAN, fields, limit, page_size)
+        call = partial(self.call, timeout_s=timeout_s)
+        replies = queries.pages(call, queries.SCAN, fields, limit, page_size)
         return (Entry.from_wire(item) async for page in replies for item in page["items"])
 
     async def count(
@@ -490,16 +543,20 @@ class Client(ClientBase):
         prefix: Text | None = None,
         consistency: str | None = None,
         keyspace: str = "default",
+        timeout_s: float | None = None,
     ) -> int:
         """Return the number of keys in [start, end) or with a prefix. Like a scan, the count is not a snapshot."""
         fields = queries.range_fields(start, end, prefix, keyspace, consistency)
-        return await queries.count_pages(self.call, fields)
+        return await queries.count_pages(TimeLimit(timeout_s, self.timeout_s).on(self.call), fields)
 
-    def history(self, key: Text, *, limit: int | None = None, keyspace: str = "default") -> AsyncIterator[PastVersion]:
+    def history(
+        self, key: Text, *, limit: int | None = None, keyspace: str = "default", timeout_s: float | None = None
+    ) -> AsyncIterator[PastVersion]:
         """Iterate over the retained writes of a key, newest first, up to `limit` (default: all)."""
         check_scope(keyspace, None)
         check_limit(limit)
-        replies = queries.pages(self.call, queries.HISTORY, given(key=as_key(key), keyspace=keyspace), limit)
+        call = partial(self.call, timeout_s=timeout_s)
+        replies = queries.pages(call, queries.HISTORY, given(key=as_key(key), keyspace=keyspace), limit)
         return (PastVersion.from_wire(past) async for page in replies for past in page["versions"])
 
     def watch(
@@ -538,7 +595,9 @@ class Client(ClientBase):
             raise ValueError("timeout_s must be a number of seconds, or None")
         return Watch(self.call, self._known_map, fields, since, timeout_s)
 
-    async def sql(self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None) -> Rows:
+    async def sql(
+        self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None, timeout_s: float | None = None
+    ) -> Rows:
         """Run a SELECT over the whole cluster, or over one keyspace, and return all rows.
 
         `parameters` is a list for `?` or `$1`, or a dict for `$name`. A value is None, a bool, int, float, str, bytes,
@@ -547,23 +606,27 @@ class Client(ClientBase):
 
         docs/reference/sql.md lists views and limits. Raises SqlRefused or SqlFailed.
         """
-        replies = await queries.sql_pages(self._call_live_node, query, parameters, keyspace)
+        call = TimeLimit(timeout_s, self.timeout_s).on(self._call_live_node)
+        replies = await queries.sql_pages(call, query, parameters, keyspace)
         return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
 
-    async def sql_arrow(self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None) -> Any:
+    async def sql_arrow(
+        self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None, timeout_s: float | None = None
+    ) -> Any:
         """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
-        pages = await queries.sql_pages(self._call_live_node, query, parameters, keyspace, format="arrow")
+        call = TimeLimit(timeout_s, self.timeout_s).on(self._call_live_node)
+        pages = await queries.sql_pages(call, query, parameters, keyspace, format="arrow")
         return queries.arrow_table(pages)
 
     # ---- batches and transactions ----
 
-    async def delete_prefix(self, prefix: Text, *, keyspace: str = "default") -> int:
+    async def delete_prefix(self, prefix: Text, *, keyspace: str = "default", timeout_s: float | None = None) -> int:
         """Delete all keys with a prefix, not atomically. Return the number of deleted keys."""
         operation = given(op="delete_prefix", prefix=as_bytes(prefix, "a prefix"))
-        deleted, more = 0, True
+        deleted, more, limit = 0, True, TimeLimit(timeout_s, self.timeout_s)
         while more:
             try:
-                (result,) = await self.batch([operation], keyspace=keyspace)
+                (result,) = await self.batch([operation], keyspace=keyspace, timeout_s=limit.left_s)
                 if "code" in result:
                     raise from_body(result)
             except OutcomeUnknown as error:
@@ -580,6 +643,7 @@ class Client(ClientBase):
         consistency: str | None = None,
         keyspace: str = "default",
         request_id: str | None = None,
+        timeout_s: float | None = None,
     ) -> list[dict[str, Any]]:
         """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (docs/reference/requests.md).
 
@@ -588,32 +652,37 @@ class Client(ClientBase):
         """
         check_scope(keyspace, consistency)
         check_kind("atomic", atomic, bool)
-        fields = given(
-            ops=[*operations], atomic=atomic, keyspace=keyspace, consistency=consistency, request_id=request_id
-        )
+        ops = [*map(with_bytes, operations)]
+        fields = given(ops=ops, atomic=atomic, keyspace=keyspace, consistency=consistency, request_id=request_id)
         # Apply the same validation as a node.
         parse_request("batch", decode_body(encode_cbor(fields))[1], self.sizes)
-        results: list[dict[str, Any]] = (await self.call("batch", fields))["results"]
+        results: list[dict[str, Any]] = (await self.call("batch", fields, timeout_s=timeout_s))["results"]
         return results
 
-    def transaction(self, *, keyspace: str = "default") -> Transaction:
-        """Begin a transaction: `async with db.transaction() as tx`."""
+    def transaction(self, *, keyspace: str = "default", timeout_s: float | None = None) -> Transaction:
+        """Begin a transaction: `async with db.transaction() as tx`. `timeout_s` limits each read, and the commit."""
         check_scope(keyspace, None)
-        return Transaction(self, keyspace)
+        return Transaction(self, keyspace, lambda: timeout_s)
 
     async def run(
-        self, work: Callable[[Transaction], Awaitable[Result]], *, keyspace: str = "default", timeout_s: float = 10.0
+        self,
+        work: Callable[[Transaction], Awaitable[Result]],
+        *,
+        keyspace: str = "default",
+        timeout_s: float | None = None,
     ) -> Result:
         """Run `await work(tx)` in a transaction, commit, and return its result.
 
         `work` runs again after each conflict, so it should have no other side effects. After `timeout_s` seconds of
-        retries, raises Conflict, or OutcomeUnknown if the commit may have succeeded.
+        retries, raises Conflict, or OutcomeUnknown if the commit may have succeeded. With 0, `work` runs once.
+
+        The timeout also ends the requests of `tx`. One that begins late still gets half of it, up to a second.
         """
         check_scope(keyspace, None)
         return await run_in_transaction(self, work, keyspace, timeout_s)
 
     async def snapshot(
-        self, keys: Iterable[Text], *, keyspace: str = "default", timeout_s: float = 10.0
+        self, keys: Iterable[Text], *, keyspace: str = "default", timeout_s: float | None = None
     ) -> list[Entry]:
         """Read keys at one point in time. Raises Conflict if writes keep interfering for `timeout_s` seconds."""
         check_scope(keyspace, None)

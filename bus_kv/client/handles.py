@@ -35,6 +35,7 @@ Handle = TypeVar("Handle")
 
 class WriteOptions(TypedDict, total=False):
     consistency: str | None
+    timeout_s: float | None
     ttl_ms: int | None
 
 
@@ -52,6 +53,7 @@ class PutManyOptions(WriteOptions, total=False):
 class BatchOptions(TypedDict, total=False):
     atomic: bool
     consistency: str | None
+    timeout_s: float | None
     request_id: str | None
 
 
@@ -68,7 +70,9 @@ class HandleClient(Database, Protocol):
         self, operations: Sequence[dict[str, Any]], *, keyspace: str, **options: Unpack[BatchOptions]
     ) -> list[dict[str, Any]]: ...
 
-    def history(self, key: Text, *, limit: int | None, keyspace: str) -> AsyncIterator[PastVersion]: ...
+    def history(
+        self, key: Text, *, limit: int | None, keyspace: str, timeout_s: float | None = None
+    ) -> AsyncIterator[PastVersion]: ...
 
     def watch(
         self, prefix: Text | None, *, since: str | None, values: bool, keys_only: bool, keyspace: str
@@ -101,7 +105,7 @@ class HandleBase(Generic[V, W]):
         function: Callable[[V | None], W | Awaitable[W]],
         *,
         ttl_ms: int | None = None,
-        timeout_s: float = 10.0,
+        timeout_s: float | None = None,
     ) -> V:
         """Replace a key's value by `function(value)` atomically, and return the new value. An absent key gives None.
 
@@ -110,14 +114,16 @@ class HandleBase(Generic[V, W]):
 
         Raises Conflict after `timeout_s` seconds of retries. After OutcomeUnknown the update may have been applied.
         """
-        name, backoff = as_key(key), Backoff(timeout_s)
+        name, backoff = as_key(key), Backoff(timeout_s, self._db.timeout_s)
         while True:
             # The tasks of one client take turns, because only one of their concurrent attempts could succeed.
             async with self._db.key_locks.hold([(self.name, name)], backoff.left_s):
-                (entry,) = await self._db.get_many([name], consistency="quorum", keyspace=self.name)
+                (entry,) = await self._db.get_many(
+                    [name], consistency="quorum", keyspace=self.name, timeout_s=backoff.request_s()
+                )
                 result = function(self._type.entry(entry).value)
                 stored = self._type.encode(name, await result if isawaitable(result) else result)
-                options = PutOptions(if_version=entry.version, ttl_ms=ttl_ms)
+                options = PutOptions(if_version=entry.version, ttl_ms=ttl_ms, timeout_s=backoff.request_s())
                 options["expires_at"] = entry.expires_at if ttl_ms is None else None
                 try:
                     with suppress(PreconditionFailed):
@@ -126,12 +132,15 @@ class HandleBase(Generic[V, W]):
                 except OutcomeUnknown as error:
                     raise error.advising("read the key to learn whether it was updated") from None
             if not await backoff.wait():
-                raise Conflict(f"the key kept changing for {timeout_s:g} s; update it again")
+                raise Conflict(f"the key kept changing for {backoff.timeout_s:g} s; update it again")
 
-    def history(self, key: Text, *, limit: int | None = None) -> AsyncIterator[PastVersion[V]]:
+    def history(
+        self, key: Text, *, limit: int | None = None, timeout_s: float | None = None
+    ) -> AsyncIterator[PastVersion[V]]:
         """Iterate over the retained writes of a key, as `Client.history` does."""
         name = as_key(key)
-        return (self._type.past(past, name) async for past in self._db.history(name, limit=limit, keyspace=self.name))
+        versions = self._db.history(name, limit=limit, keyspace=self.name, timeout_s=timeout_s)
+        return (self._type.past(past, name) async for past in versions)
 
     def mirror(self, prefix: Text | None = None, *, sync_interval_s: float = 5.0) -> Mirror[V]:
         """Keep the keys with a prefix (default: all) in memory: `async with orders.mirror("eu.") as eu:`.
@@ -143,7 +152,7 @@ class HandleBase(Generic[V, W]):
         def watch(since: str | None, *, values: bool, keys_only: bool) -> Watch:
             return self._db.watch(prefix, since=since, values=values, keys_only=keys_only, keyspace=self.name)
 
-        return Mirror(watch, self._type.decode, sync_interval_s)
+        return Mirror(watch, self._type.decode, sync_interval_s, self._db.timeout_s)
 
     async def batch(
         self, operations: Sequence[dict[str, Any]], **options: Unpack[BatchOptions]
@@ -165,12 +174,12 @@ class HandleBase(Generic[V, W]):
                     results[i] = {**error.to_body()}
         return results
 
-    def transaction(self) -> HandleTransaction[V, W]:
+    def transaction(self, *, timeout_s: float | None = None) -> HandleTransaction[V, W]:
         """Begin a transaction: `async with orders.transaction() as tx`."""
-        return self.within(Transaction(self._db, self.name))
+        return self.within(Transaction(self._db, self.name, lambda: timeout_s))
 
     async def run(
-        self, work: Callable[[HandleTransaction[V, W]], Awaitable[Result]], *, timeout_s: float = 10.0
+        self, work: Callable[[HandleTransaction[V, W]], Awaitable[Result]], *, timeout_s: float | None = None
     ) -> Result:
         """Run `await work(tx)` in a transaction, as `Client.run` does."""
         return await run_in_transaction(self._db, lambda tx: work(self.within(tx)), self.name, timeout_s)
@@ -195,11 +204,11 @@ class HandleTransaction(Generic[V, W]):
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self.whole.__aexit__(kind)
 
-    async def get(self, key: Text) -> Entry[V]:
-        return self._type.entry(await self.whole.get(key, keyspace=self._keyspace))
+    async def get(self, key: Text, *, timeout_s: float | None = None) -> Entry[V]:
+        return self._type.entry(await self.whole.get(key, keyspace=self._keyspace, timeout_s=timeout_s))
 
-    async def get_many(self, keys: Iterable[Text]) -> list[Entry[V]]:
-        return [*map(self._type.entry, await self.whole.get_many(keys, keyspace=self._keyspace))]
+    async def get_many(self, keys: Iterable[Text], *, timeout_s: float | None = None) -> list[Entry[V]]:
+        return [*map(self._type.entry, await self.whole.get_many(keys, keyspace=self._keyspace, timeout_s=timeout_s))]
 
     def put(self, key: Text, value: W, *, ttl_ms: int | None = None, if_version: Condition = LEFT_OUT) -> None:
         stored = self._type.encode(key, value)
@@ -211,8 +220,8 @@ class HandleTransaction(Generic[V, W]):
     def require(self, lock: Lock) -> None:
         self.whole.require(lock)
 
-    async def commit(self) -> None:
-        await self.whole.commit()
+    async def commit(self, *, timeout_s: float | None = None) -> None:
+        await self.whole.commit(timeout_s=timeout_s)
 
     def rollback(self) -> None:
         self.whole.rollback()

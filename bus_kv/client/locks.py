@@ -17,6 +17,7 @@ from typing import ClassVar, Generic, Protocol, Self
 from typing_extensions import TypeVar
 
 from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, check_kind, check_scope, check_whole
+from bus_kv.client.queries import TimeLimit
 from bus_kv.client.results import Count, Entry, Receipt
 from bus_kv.client.watch import Watch
 from bus_kv.coordination.keeper import SESSION_BEAT, TTL_MS_MIN, Keeper
@@ -61,6 +62,7 @@ class KeyClient(Protocol):
 
     sizes: Sizes
     tenures: Tenures
+    timeout_s: float | None
 
     async def get(self, key: Text, *, consistency: str | None, keyspace: str) -> Entry: ...
 
@@ -201,7 +203,7 @@ class Tenure:
             self._block, self._is_given_up = None, True
             self._stop_owner()
         if self._owner is not None:
-            await asyncio.wait([self._owner], timeout=wait_s)
+            await asyncio.wait([self._owner], timeout=min(self._db.timeout_s or wait_s, wait_s))
 
     def _stop_owner(self) -> None:
         if self._owner and self in self._db.tenures.open:  # a second cancellation would interrupt the deletion
@@ -378,9 +380,10 @@ class Election:
         """End the newest campaign of this object, as `Lock.release` does. The end of its block does so too."""
         await self._newest.release()
 
-    async def leader(self) -> Leader | None:
+    async def leader(self, *, timeout_s: float | None = None) -> Leader | None:
         """Return the leader, or None. A leader that has died is returned until its TTL ends."""
-        return _leader((await self._db.get(self._key, consistency="quorum", keyspace=self._keyspace)).value)
+        get = TimeLimit(timeout_s).on(self._db.get)
+        return _leader((await get(self._key, consistency="quorum", keyspace=self._keyspace)).value)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the leader, and then each later one. None means that nobody leads. It waits out any outage."""
@@ -433,34 +436,50 @@ class KeySession(Tenure, Generic[Stored]):
         """Delete the keys that nobody else has changed. This never fails: a key that is not deleted expires."""
         await self._end()
 
-    async def put(self, key: Text, value: Stored, *, if_absent: bool = False) -> Receipt:
+    async def put(
+        self, key: Text, value: Stored, *, if_absent: bool = False, timeout_s: float | None = None
+    ) -> Receipt:
         """Write a key, and keep it alive. This also refreshes the other keys, so write many with `put_many`.
 
-        Raises SessionLost, or the errors of `Client.put`. After OutcomeUnknown the key is not kept: put it again.
+        Raises SessionLost, or the errors of `Client.put`. After OutcomeUnknown the key may not be kept: put it again.
         """
-        return (await self.put_many({key: value}, if_absent=if_absent))[0]
+        return (await self.put_many({key: value}, if_absent=if_absent, timeout_s=timeout_s))[0]
 
-    async def put_many(self, items: Mapping[Key, Stored], *, if_absent: bool = False) -> list[Receipt]:
+    async def put_many(
+        self, items: Mapping[Key, Stored], *, if_absent: bool = False, timeout_s: float | None = None
+    ) -> list[Receipt]:
         """Write keys as `put` does, not atomically. A session has at most 1,000 keys."""
         values = {as_key(key): self._encode(key, value) for key, value in items.items()}
         b.check_values([*values.values()], self._db.sizes.value)
-        return await self._change(values, as_condition(b.LEFT_OUT, if_absent=if_absent), [])
+        return await self._change(values, as_condition(b.LEFT_OUT, if_absent=if_absent), [], timeout_s)
 
-    async def delete(self, key: Text) -> None:
+    async def delete(self, key: Text, *, timeout_s: float | None = None) -> None:
         """Delete a key of the session. Other keys are left alone. After an error, the key expires."""
         with suppress(PreconditionFailed):
-            await self._change({}, b.LEFT_OUT, [as_key(key)])
+            await self._change({}, b.LEFT_OUT, [as_key(key)], timeout_s)
 
-    async def _change(self, values: dict[bytes, bytes], condition: Condition, deleted: list[bytes]) -> list[Receipt]:
+    async def _change(
+        self, values: dict[bytes, bytes], condition: Condition, deleted: list[bytes], timeout_s: float | None
+    ) -> list[Receipt]:
         async def change() -> Sequence[object]:
-            async with self._changing:
+            try:
                 self.check()
                 if len(self._keeper.versions.keys() | values.keys()) > SESSION_KEYS_MAX:
                     raise MalformedRequest(f"a session has at most {SESSION_KEYS_MAX} keys: open another one")
                 return await (self._keeper.put(values, condition) if values else self._keeper.delete(deleted))
+            finally:
+                self._changing.release()
 
-        # The session has to learn the new versions even if the caller is cancelled.
-        outcomes = await asyncio.shield(change())
+        self.check()
+        error: BusKVError = ShardUnavailable("an earlier change of the session has no reply yet; send it again")
+        try:
+            async with asyncio.timeout(TimeLimit(timeout_s, self._db.timeout_s).left_s):
+                await self._changing.acquire()
+                error = OutcomeUnknown("no reply came in time, and the session keeps trying; write the key again")
+                # The session has to learn the new versions even if the caller stops waiting.
+                outcomes = await asyncio.shield(change())
+        except TimeoutError:
+            raise error from None
         for outcome in outcomes:
             if isinstance(outcome, BusKVError):
                 raise outcome.advising("write the key again") if isinstance(outcome, OutcomeUnknown) else outcome

@@ -19,6 +19,7 @@ V = TypeVar("V")
 
 RETRY_S = 1.0
 """Pause after a failure that the watch itself has given up on."""
+SYNC_S = 10.0
 CONFIRM_S = 60.0
 """A mirror that trails its writers by less than this still proves its age."""
 PAUSE_S, PAUSE_S_MAX = 0.005, 0.5
@@ -51,11 +52,18 @@ class Mirror(Mapping[str, V]):
     changes of a transaction may arrive one by one. All readers share the values, so do not modify them.
     """
 
-    def __init__(self, new_watch: NewWatch, decode: Callable[[bytes, bytes], V], sync_interval_s: float) -> None:
+    def __init__(
+        self,
+        new_watch: NewWatch,
+        decode: Callable[[bytes, bytes], V],
+        sync_interval_s: float,
+        timeout_s: float | None = None,
+    ) -> None:
         if not sync_interval_s > 0:
             raise ValueError("sync_interval_s must be a positive number of seconds")
         self._new_watch, self._decode, self._interval_s = new_watch, decode, sync_interval_s
         self._contents = _Contents[V](new_watch(None, values=True, keys_only=False))
+        self._timeout_s = timeout_s or SYNC_S
         self._complete_ns = 0
         """The mirror has every write that was acknowledged before this time (C13)."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -77,7 +85,7 @@ class Mirror(Mapping[str, V]):
     # ---- reading. Any thread may do it, so each method takes the dictionary in one step. ----
 
     def __getitem__(self, key: Text) -> V:
-        return self._loaded.values[_name(key) if isinstance(key, bytes) else key]
+        return self._loaded.values[_name(bytes(key)) if isinstance(key, (bytes, bytearray, memoryview)) else key]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._loaded.values.copy())
@@ -111,19 +119,24 @@ class Mirror(Mapping[str, V]):
             raise RuntimeError("this mirror is not loaded: use it in a `with` block")
         return self._contents
 
-    async def sync(self, timeout_s: float = 10.0) -> None:
+    async def sync(self, timeout_s: float | None = None) -> None:
         """Wait until the mirror has every write that was acknowledged before this call, at QUORUM or ALL.
 
-        Raises ShardUnavailable after `timeout_s` seconds.
+        Raises ShardUnavailable after `timeout_s` seconds. The default is that of `connect`, or 10.
         """
         if not self._tasks:
             raise RuntimeError("this mirror is not open: use it in a `with` block")
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
         asked_ns, pause_s = uptime_ns(), PAUSE_S
         try:
             async with asyncio.timeout(timeout_s):
                 # A new watch begins at the position that each primary confirms (W4).
-                goal = (await self._new_watch(None, values=False, keys_only=True)).cursor
-                assert goal is not None, "the watch has begun"
+                watch = self._new_watch(None, values=False, keys_only=True)
+                while not (goal := watch.cursor):
+                    try:
+                        await watch
+                    except ShardUnavailable:  # the limit of a request may be shorter than `timeout_s`
+                        await asyncio.sleep(PAUSE_S_MAX)
                 while self._complete_ns < asked_ns and not await self._has_reached(Cursor.decode(goal)):
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, PAUSE_S_MAX)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -10,7 +11,7 @@ from decimal import Decimal
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import UUID
 
-from bus_kv.client.arguments import Text, as_bytes, check_kind, check_scope
+from bus_kv.client.arguments import Text, as_bytes, as_timeout, check_kind, check_scope
 from bus_kv.client.results import Receipt
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, OutcomeUnknown, SqlFailed
 from bus_kv.protocol import replies
@@ -26,6 +27,25 @@ Paged = TypeVar("Paged", replies.ScanReply, replies.HistoryReply)
 
 SQL_RUNS_MAX = 3
 """How often a query runs if its result is lost before the last page, for example with its node."""
+
+
+class TimeLimit:
+    """The `timeout_s` of a method that sends several requests. Each gets the time that is left."""
+
+    def __init__(self, timeout_s: float | None, default_s: float | None = None) -> None:
+        timeout_s = default_s if timeout_s is None else timeout_s
+        self._end_s = None if timeout_s is None else time.monotonic() + as_timeout(timeout_s)
+
+    @property
+    def left_s(self) -> float | None:
+        """None without a limit. Otherwise it is positive, so that the session reports the end with the right error."""
+        return None if self._end_s is None else max(self._end_s - time.monotonic(), 1e-9)
+
+    def on(self, method: Callable[..., Awaitable[Answer]]) -> Callable[..., Awaitable[Answer]]:
+        """Return the method with this limit as its `timeout_s`."""
+        if self._end_s is None:
+            return method
+        return lambda *arguments, **options: method(*arguments, **options, timeout_s=self.left_s)
 
 
 @dataclass
@@ -124,6 +144,8 @@ def _on_the_wire(value: object) -> object:
             return [*map(_on_the_wire, value)]
         case datetime() if value.tzinfo:
             return str(value.astimezone(UTC).replace(tzinfo=None))
+        case bytearray() | memoryview():
+            return bytes(value)
         case date() | Decimal() | UUID():
             return str(value)
     return value
@@ -152,18 +174,19 @@ class BusStatusClient:
     ) -> None:
         self._call, self._timeout_s, self._pause = call, timeout_s, pause
 
-    async def state(self, receipt: Receipt) -> str:
-        return (await RECEIPT.send(self._call, given(shard=receipt.shard, version=receipt.version)))["state"]
+    async def state(self, receipt: Receipt, timeout_s: float | None = None) -> str:
+        call = TimeLimit(timeout_s).on(self._call)
+        return (await RECEIPT.send(call, given(shard=receipt.shard, version=receipt.version)))["state"]
 
-    async def wait_for(self, receipt: Receipt, level: str) -> None:
+    async def wait_for(self, receipt: Receipt, level: str, timeout_s: float | None = None) -> None:
         """Poll with exponential backoff until the write reaches `level`. For errors, see `Receipt.all`."""
         last_error: BusKVError | None = None
         pause_s = _PAUSE_S
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(TimeLimit(timeout_s).left_s or self._timeout_s):
                 while not receipt.is_known_at(level):
                     try:
-                        state, last_error = await receipt.state(), None
+                        state, last_error = await receipt.state(timeout_s=timeout_s), None
                     except BusKVError as error:
                         if not error.retriable:
                             raise

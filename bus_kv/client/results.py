@@ -20,10 +20,10 @@ Value = TypeVar("Value", default=bytes)
 class StatusClient(Protocol):
     """Queries the state of a write. Implemented in queries.py, because the session may not import asyncio."""
 
-    async def state(self, receipt: Receipt) -> str:
+    async def state(self, receipt: Receipt, timeout_s: float | None) -> str:
         """Return the write's current state."""
 
-    async def wait_for(self, receipt: Receipt, level: str) -> None:
+    async def wait_for(self, receipt: Receipt, level: str, timeout_s: float | None) -> None:
         """Wait until the write reaches this level."""
 
 
@@ -42,7 +42,7 @@ class Receipt:
     _source: StatusClient | None = field(default=None, repr=False)
     _state: str | None = field(default=None, init=False, repr=False)
 
-    async def state(self) -> str:
+    async def state(self, *, timeout_s: float | None = None) -> str:
         """Return the write's replication state. Raises ShardUnavailable or ShardUnknown.
 
         It is "primary" (on the primary's disk), "quorum" (committed), "all" (on every member's disk), "rolled_back"
@@ -52,28 +52,28 @@ class Receipt:
             return "all"  # nothing was written
         if self._state not in ("all", "rolled_back"):
             assert self._source is not None, "the receipt belongs to a client"
-            self._state = await self._source.state(self)
+            self._state = await self._source.state(self, timeout_s)
         return self._state
 
-    async def quorum(self) -> None:
+    async def quorum(self, *, timeout_s: float | None = None) -> None:
         """Wait until the write is committed.
 
-        Raises ConsistencyNotMet if it was rolled back, or OutcomeUnknown after `client_timeout_s` seconds.
+        Raises ConsistencyNotMet if it was rolled back, or OutcomeUnknown at the timeout.
         """
-        await self._wait_for("quorum")
+        await self._wait_for("quorum", timeout_s)
 
-    async def all(self) -> None:
+    async def all(self, *, timeout_s: float | None = None) -> None:
         """Wait until every member has the write.
 
         Raises the errors of `quorum`. If the write is committed but a member still lacks it at the timeout, raises
         ConsistencyNotMet with `detail["met"]` set to "quorum".
         """
-        await self._wait_for("all")
+        await self._wait_for("all", timeout_s)
 
-    async def _wait_for(self, level: str) -> None:
+    async def _wait_for(self, level: str, timeout_s: float | None) -> None:
         if not self.is_known_at(level):
             assert self._source is not None, "the receipt belongs to a client"
-            await self._source.wait_for(self, level)
+            await self._source.wait_for(self, level, timeout_s)
 
     def is_known_at(self, level: str) -> bool:
         """Return whether the write is known to have reached "quorum" or "all". Sends no request."""

@@ -25,14 +25,15 @@ from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.replies import BatchResults, OperationOutcome
 from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
-from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, from_public
+from bus_kv.protocol.shard_map import Group, Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
-from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
+from bus_kv.routing.pending import READS, WRITES, Columns, Deadline, Lane, PendingBatch, split_by_deadline
 from bus_kv.routing.router import MAP_LAG_NS, UNREADABLE, Router, too_large
 from bus_kv.subjects import Subjects
 
 TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
+STALLED = "the NATS server takes no messages; check that it runs and can be reached"
 OUTSTANDING_MAX = 200_000
 """Operations that may wait in one client. Further ones fail with OVERLOADED."""
 MAP_FRESH_NS = 100 * MILLISECOND_NS
@@ -45,6 +46,7 @@ class Session(Router):
     The caller validates the arguments of `get`, `write` and `submit_many`, and makes the driver take a turn after each
     operation or call. `on_outcomes` then receives each handle with its outcome exactly once. Writes to a key take
     effect in call order, even after a cancellation (C11). After an exception, the caller continues with `successor`.
+    A `timeout_ns` of 0 stands for the default limit.
     """
 
     has_deferred = False
@@ -81,6 +83,9 @@ class Session(Router):
         self._call_retries: Timers[PendingCall] = Timers()
         self._rerouted: list[tuple[PendingCall, BusKVError]] = []
         """Atomic calls that failed at their group with a retriable error. They go to a gateway next."""
+        self._expiries: Timers[PendingBatch] = Timers()
+        """Batches in flight with an operation whose deadline comes before the end of the attempt."""
+        self.is_stalled = False
         self._unfinished = Unfinished()
         self._map_received_ns = -MAP_FRESH_NS
         self._map_request: int | None = None
@@ -101,6 +106,7 @@ class Session(Router):
         keyspace: str = "default",
         consistency: str | None = None,
         trace: str = "",
+        timeout_ns: int = 0,
     ) -> None:
         """Queue a get. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
@@ -115,7 +121,7 @@ class Session(Router):
         waiting.keys.append(key)
         waiting.keyspaces.append(keyspace)
         waiting.handles.append(handle)
-        waiting.deadlines_ns.append(now_ns + self.timeout_ns)
+        waiting.deadlines_ns.append(self.deadline(now_ns, timeout_ns) if timeout_ns else now_ns + self.timeout_ns)
 
     def write(
         self,
@@ -129,6 +135,7 @@ class Session(Router):
         condition: b.Condition = b.LEFT_OUT,
         ttl_ms: int | None = None,
         trace: str = "",
+        timeout_ns: int = 0,
     ) -> None:
         """Queue a write of one key. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
@@ -149,7 +156,7 @@ class Session(Router):
         waiting.keyspaces.append(keyspace)
         waiting.values.append(value)
         waiting.handles.append(handle)
-        waiting.deadlines_ns.append(now_ns + self.timeout_ns)
+        waiting.deadlines_ns.append(self.deadline(now_ns, timeout_ns) if timeout_ns else now_ns + self.timeout_ns)
 
     # ---- sending and receiving ----
 
@@ -219,18 +226,25 @@ class Session(Router):
     def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
         if pending.is_one_request:  # accounted for by its call
             return
+        if self._has_own_deadlines and None in pending.handles:
+            if awaited := _awaited(pending):
+                self._on_outcome(pending.select(awaited), failure)
+            return
         batch = pending.batch
         if failure and not pending.is_read and not pending.final_error(failure).definite:
             self._unfinished.add(unfinished.writes_of_batch(pending))
         if self.measure is not None:
-            began_ns = pending.deadlines_ns[0] - self.timeout_ns
+            began_ns = self._began_ns(pending, 0)
             self.measure(b.KIND_NAMES[batch.kinds[0]], pending.keyspace, began_ns, failure)
 
     def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
-        self._deliver(pending.handles, outcomes)
+        if not (self._has_own_deadlines and None in pending.handles):
+            self._deliver(pending.handles, outcomes)
+        elif awaited := _awaited(pending):
+            self._deliver([pending.handles[i] for i in awaited], [outcomes[i] for i in awaited])
 
     def _due(self, lane: Lane, now_ns: int) -> int:
-        return lane.due(now_ns, self._knobs)
+        return 0 if self.is_stalled else lane.due(now_ns, self._knobs)
 
     def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
         if handles and type(handles[0]) is tuple and type(handles[0][0]) is Collector:
@@ -254,6 +268,7 @@ class Session(Router):
         ttls_ms: Mapping[bytes, int] | None,
         trace: str = "",
         versions: Mapping[bytes, b.Version] | None = None,
+        timeout_ns: int = 0,
     ) -> None:
         """Queue many gets or writes. Keys within one stretch are appended in bulk, unless they have options."""
         lane_kind = READS if kind == b.GET else WRITES
@@ -264,16 +279,16 @@ class Session(Router):
         if is_one_lane and is_plain and self.outstanding + len(keys) <= self._outstanding_max:
             self.outstanding += len(keys)
             self.dirty[lane] = None
-            deadline_ns = now_ns + self.timeout_ns
+            deadline_ns = self.deadline(now_ns, timeout_ns)
             lane.waiting.extend(kind, keys, values, handles, keyspace, deadline_ns, trace)
             return
         for key, value, handle in zip(keys, values, handles, strict=True):
             if kind == b.GET:
-                self.get(key, handle, now_ns, keyspace, level, trace)
+                self.get(key, handle, now_ns, keyspace, level, trace, timeout_ns)
             else:
                 ttl_ms = ttls_ms.get(key) if ttls_ms else None
                 condition = versions[key] if versions else b.LEFT_OUT
-                self.write(kind, key, value, handle, now_ns, keyspace, level, condition, ttl_ms, trace)
+                self.write(kind, key, value, handle, now_ns, keyspace, level, condition, ttl_ms, trace, timeout_ns)
 
     def submit_together(self, batch: b.Batch, keyspace: str, handles: list[Any], now_ns: int) -> None:
         """Send writes as one batch per group. A lane might divide them, and they would get different log times."""
@@ -290,8 +305,12 @@ class Session(Router):
     def run_deferred(self, now_ns: int) -> bool:
         return False
 
+    # ---- deadlines (C4) ----
+
     def next_deadline_ns(self) -> int:
-        next_ns = min(self.timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns)
+        next_ns = min(
+            self.timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns, self._expiries.next_ns
+        )
         return next_ns if self._map_request is None else min(next_ns, self._map_retry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -299,11 +318,70 @@ class Session(Router):
             self._is_map_request_lost = self._map_request != -1
             self._map_request, self._accepts_cached_map = None, True
             self.fetch_map(now_ns)
+        for pending in self._expiries.pop_due(now_ns):
+            self._on_expiry(pending, now_ns)
         super().on_deadline(now_ns)
         for correlation in self._call_timeouts.pop_due(now_ns):
             self._on_call_timeout(correlation, now_ns)
         for call in self._call_retries.pop_due(now_ns):
             self._send_call(call, now_ns)
+
+    def _began_ns(self, pending: PendingBatch, position: int) -> int:
+        deadline = pending.deadlines_ns[position]
+        return deadline.began_ns if type(deadline) is Deadline else deadline - pending.extra_time_ns - self.timeout_ns
+
+    def _begin_attempt(self, pending: PendingBatch, group: Group, node: str, now_ns: int) -> None:
+        super()._begin_attempt(pending, group, node, now_ns)
+        if self._has_own_deadlines and (first_ns := min(pending.deadlines_ns)) < pending.give_up_ns:
+            self._expiries.start(pending.id, first_ns, pending)
+
+    def _end_attempt(self, pending: PendingBatch, now_ns: int) -> None:
+        if self._has_own_deadlines:
+            self._expiries.stop(pending.id)
+        super()._end_attempt(pending, now_ns)
+
+    def _on_expiry(self, pending: PendingBatch, now_ns: int) -> None:
+        """Report the operations in flight whose deadline has passed. The attempt goes on, with None for them."""
+        positions, others = split_by_deadline(pending.deadlines_ns, now_ns)
+        expired = pending.select(positions)
+        pending.handles = [None if pending.deadlines_ns[i] <= now_ns else h for i, h in enumerate(pending.handles)]
+        if others:
+            self._expiries.start(pending.id, min([pending.deadlines_ns[i] for i in others]), pending)
+        expired.note_no_reply()
+        failure = self._unavailable(pending.group, f"group {pending.group} did not reply in time")
+        self._on_outcome(expired, failure)
+        self._report(expired, expired.final_errors(failure))
+
+    def set_stalled(self, is_stalled: bool, now_ns: int) -> None:
+        """Hold requests back while the connection takes none, or send those that were held."""
+        self.is_stalled = is_stalled
+        if is_stalled:
+            return
+        self.dirty |= dict.fromkeys(lane for lane in self._lanes.values() if lane.waiting.keys)
+        for pending in self._pending_batches():
+            if self.timers.stop(pending.held_id):
+                pending.id = 0
+                self._dispatch(pending, now_ns)
+        for call in self._call_retries.items():
+            if self._call_retries.stop(call.held_id):
+                self._send_call(call, now_ns)
+
+    def _unavailable(self, id: str, reason: str = "") -> BusKVError:
+        return super()._unavailable(id, STALLED if self.is_stalled else reason)
+
+    def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
+        if (self._has_own_deadlines or self.is_stalled) and min(pending.deadlines_ns) <= now_ns:
+            expired, others = split_by_deadline(pending.deadlines_ns, now_ns)
+            self._finish(pending.select(expired), self._unavailable("", "the time limit has passed; send it again"))
+            if not others:
+                return None
+            whole, pending = pending, pending.select(others)
+            pending.to_any_replica = whole.to_any_replica
+        if not self.is_stalled:
+            return self._keep_order(pending, now_ns)
+        pending.id = pending.held_id = self._next_id()
+        self.timers.start(pending.id, min(pending.deadlines_ns), pending)
+        return None
 
     # ---- the shard map: follow its events, and read it again after a missed one (C6) ----
 
@@ -349,7 +427,7 @@ class Session(Router):
             self.fetch_map(now_ns)
 
     def _is_map_newer_than(self, pending: PendingBatch) -> bool:
-        return self._store_read_ns >= pending.deadlines_ns[-1] - pending.extra_time_ns - self.timeout_ns
+        return self._store_read_ns >= self._began_ns(pending, -1)
 
     def _on_map_reply(self, body: bytes | None, now_ns: int) -> None:
         try:
@@ -401,10 +479,17 @@ class Session(Router):
         return f"{client}:{number}"
 
     def call(
-        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "", node: str = ""
+        self,
+        verb: str,
+        fields: dict[str, Any],
+        handle: Any,
+        now_ns: int,
+        trace: str = "",
+        node: str = "",
+        timeout_ns: int = 0,
     ) -> PendingCall:
         """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
-        call = PendingCall(verb, fields, handle, now_ns, trace, fields.get("request_id"), node)
+        call = PendingCall(verb, fields, handle, now_ns, trace, fields.get("request_id"), node, timeout_ns)
         if "request_id" not in fields and call.is_write:
             call.request_id = self.new_request_id()
             call.fields = {**fields, "request_id": call.request_id}
@@ -416,9 +501,11 @@ class Session(Router):
             self._begin_call(call, now_ns)
         return call
 
-    def administer(self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "") -> PendingCall:
+    def administer(
+        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "", timeout_ns: int = 0
+    ) -> PendingCall:
         """Send a verb to the active coordinator. A change is not retried, because it could be executed twice."""
-        call = PendingCall(verb, fields, handle, now_ns, trace, to_coordinator=True)
+        call = PendingCall(verb, fields, handle, now_ns, trace, timeout_ns=timeout_ns, to_coordinator=True)
         self._begin_call(call, now_ns)
         return call
 
@@ -439,7 +526,7 @@ class Session(Router):
             return None
         if call.trace:
             request.batch.traces = [(0, len(request.batch), call.trace)]
-        return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns)
+        return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns, call.timeout_ns)
 
     def _on_group_result(self, call: PendingCall, result: BatchResults | BusKVError) -> None:
         call.collector = None  # it refers to the call, and only the garbage collector frees a cycle
@@ -464,6 +551,14 @@ class Session(Router):
         if len(call.body) > self.sizes.message:
             self._retry_call(call, too_large(self.sizes), now_ns)
             return
+        if self.is_stalled or call.end_ns <= now_ns:
+            end_ns = min(call.end_ns, max(call.deadline_ns, call.began_ns + call.attempt_ns))
+            if end_ns <= now_ns:
+                self._finish_call(call, call.final_error(self._unavailable("", "no node replied in time")))
+            else:
+                call.held_id = self._next_id()
+                self._call_retries.start(call.held_id, end_ns, call)
+            return
         if self._unfinished.keys and call.is_write and not call.is_resolving:
             keys = [key for keys in self._writes_of(call).values() for key in keys]
             if self._unfinished.schedule_blockers(keys):
@@ -484,7 +579,7 @@ class Session(Router):
         self.peers[call.node].on_chosen(now_ns)
         correlation = self._request(subject, call.next_body, call.trace)
         self._calls[correlation] = call
-        self._call_timeouts.start(correlation, now_ns + call.next_timeout_ns)
+        self._call_timeouts.start(correlation, min(now_ns + call.next_timeout_ns, call.end_ns))
 
     def _verb_subject(self, verb: str, node: str, body: bytes) -> str:
         return self._subjects.verb(verb, node)
@@ -573,7 +668,7 @@ class Session(Router):
     def _writes_of(self, call: PendingCall) -> dict[WriteId, list[KeyRef]]:
         return unfinished.writes_of_call(call.verb, call.body, self.sizes, self._keyspaces)
 
-    def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
+    def _keep_order(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
         """Drop cancelled writes, and postpone writes of keys that have an unfinished one."""
         if pending.is_read or not (self._unfinished.keys or pending.is_one_request):
             return pending
@@ -585,7 +680,7 @@ class Session(Router):
         if cancelled:
             self._finish(pending.select(cancelled), _cancelled())
             rest = _without(pending, cancelled)
-            return self._before_send(rest, now_ns) if rest else None
+            return self._keep_order(rest, now_ns) if rest else None
         if not self._unfinished.keys:
             return pending
         blocked = self._unfinished.schedule_blockers(zip(pending.keyspaces, batch.keys, strict=True))
@@ -655,9 +750,13 @@ class Session(Router):
         session._unfinished.add(self._unfinished.writes)
         session._client_ids |= self._client_ids
         session._correlation = self._correlation
-        session.status, session.measure = self.status, self.measure
+        session.status, session.measure, session.is_stalled = self.status, self.measure, self.is_stalled
         session.peers.use_strategy(self.peers.strategy_name)
         return session
+
+
+def _awaited(pending: PendingBatch) -> list[int]:
+    return [i for i, handle in enumerate(pending.handles) if handle is not None]
 
 
 def _without(pending: PendingBatch, positions: Sequence[int]) -> PendingBatch | None:

@@ -14,9 +14,9 @@ from contextvars import ContextVar
 from typing import Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
-from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, as_many, check_scope, check_whole
+from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, as_many, as_timeout, check_scope, check_whole
 from bus_kv.client.locks import Lock
-from bus_kv.client.queries import PIECE, TXN
+from bus_kv.client.queries import PIECE, TXN, TimeLimit
 from bus_kv.client.results import Entry
 from bus_kv.errors import (
     BusKVError,
@@ -40,16 +40,24 @@ class Database(Protocol):
 
     sizes: Sizes
     key_locks: KeyLocks
+    timeout_s: float | None
 
     async def get_many(
-        self, keys: Iterable[Text], *, consistency: str | None = None, keyspace: str = "default"
+        self,
+        keys: Iterable[Text],
+        *,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        timeout_s: float | None = None,
     ) -> list[Entry]: ...
 
-    async def call(self, verb: str, fields: dict[str, object], *, node: str = "") -> object: ...
+    async def call(
+        self, verb: str, fields: dict[str, object], *, node: str = "", timeout_s: float | None = None
+    ) -> object: ...
 
     def new_request_id(self) -> str: ...
 
-    async def select_replica_nodes(self, count: int) -> list[str]: ...
+    async def select_replica_nodes(self, count: int, *, timeout_s: float | None = None) -> list[str]: ...
 
     def leave_transaction(self, keyspace: str, operations: list[Body], request_id: str) -> None: ...
 
@@ -57,6 +65,7 @@ class Database(Protocol):
 UNCOMMITTED = (0, 0)
 """The version reported for a transaction's own writes."""
 _PAUSE_S, _PAUSE_S_MAX = 0.002, 0.25
+_RETRIES_S, _LAST_REQUEST_S = 10.0, 1.0
 _NODES_MAX = 3
 """Number of gateways to try for a transaction that is sent in pieces."""
 _ITEM_BYTES = 256
@@ -77,8 +86,9 @@ class Transaction:
     A method's `keyspace` overrides that of the transaction. A finished transaction raises PreconditionFailed.
     """
 
-    def __init__(self, db: Database, keyspace: str) -> None:
-        self._db, self._keyspace = db, keyspace
+    def __init__(self, db: Database, keyspace: str, timeout_s: Callable[[], float | None] = lambda: None) -> None:
+        """`timeout_s` returns the default limit of a call that begins now."""
+        self._db, self._keyspace, self._timeout_s = db, keyspace, timeout_s
         self._read: dict[tuple[str, bytes], Entry] = {}
         self._operations: list[Body] = []
         self._newest: dict[tuple[str, bytes], int] = {}
@@ -96,20 +106,26 @@ class Transaction:
         elif not self.is_over:
             await self.commit()
 
-    async def get(self, key: Text, *, keyspace: str | None = None) -> Entry:
+    async def get(self, key: Text, *, keyspace: str | None = None, timeout_s: float | None = None) -> Entry:
         """Read a key at QUORUM. Reads are repeatable, and see the transaction's own writes with version (0, 0)."""
-        return (await self.get_many([key], keyspace=keyspace))[0]
+        return (await self.get_many([key], keyspace=keyspace, timeout_s=timeout_s))[0]
 
-    async def get_many(self, keys: Iterable[Text], *, keyspace: str | None = None) -> list[Entry]:
+    async def get_many(
+        self, keys: Iterable[Text], *, keyspace: str | None = None, timeout_s: float | None = None
+    ) -> list[Entry]:
         """Read keys like `get`, and return their entries in order."""
         self._check_open()
         keyspace = keyspace or self._keyspace
         places = [(keyspace, as_key(key)) for key in as_many(keys)]
         if missing := [p[1] for p in dict.fromkeys(places) if p not in self._newest and p not in self._read]:
-            for entry in await self._db.get_many(missing, consistency="quorum", keyspace=keyspace):
+            get_many = self._limit(timeout_s).on(self._db.get_many)
+            for entry in await get_many(missing, consistency="quorum", keyspace=keyspace):
                 # If another task has read a key meanwhile, keep that earlier result.
                 self._read.setdefault((keyspace, entry.key), entry)
         return [*map(self._entry_at, places)]
+
+    def _limit(self, timeout_s: float | None) -> TimeLimit:
+        return TimeLimit(self._timeout_s() if timeout_s is None else timeout_s, self._db.timeout_s)
 
     def _entry_at(self, place: tuple[str, bytes]) -> Entry:
         if place not in self._newest:
@@ -175,9 +191,9 @@ class Transaction:
         """The (keyspace, key) pairs that were read or written."""
         return {*self._read, *self._newest}
 
-    async def commit(self) -> None:
+    async def commit(self, *, timeout_s: float | None = None) -> None:
         """Apply all writes atomically. Raises Conflict if none was applied, or OutcomeUnknown."""
-        is_retry = self.may_be_committed and not self.is_over
+        is_retry, limit = self.may_be_committed and not self.is_over, self._limit(timeout_s)
         if not is_retry:
             self._check_open()
             for lock in self._required:
@@ -186,7 +202,7 @@ class Transaction:
         self._request_id = self._request_id or self._db.new_request_id()
         try:
             if self._operations or self._required or len(self._read) > 1:
-                await self._send(self._operations, self._request_id)
+                await self._send(self._operations, self._request_id, limit)
         except BusKVError as failure:
             # After an attempt of unknown outcome only a final refusal is definite (C5).
             is_known = failure.is_final if is_retry else failure.definite
@@ -204,9 +220,9 @@ class Transaction:
     async def validate(self) -> None:
         """Raise Conflict if a key has changed since it was read."""
         if self._read:
-            await self._send([], self._db.new_request_id())
+            await self._send([], self._db.new_request_id(), self._limit(None))
 
-    async def _send(self, operations: list[Body], request_id: str) -> None:
+    async def _send(self, operations: list[Body], request_id: str, limit: TimeLimit) -> None:
         """Send the read set and these writes in one message, or in pieces to a single gateway."""
         db, keyspace, reads = self._db, self._keyspace, list[Body]()
         for (own, key), entry in self._read.items():
@@ -216,14 +232,16 @@ class Transaction:
         for piece in pieces if self._required else ():
             piece["consistency"] = "quorum"  # at ONE, a deposed primary could still know the old holder
         try:
-            await (db.call("txn", pieces[0]) if len(pieces) == 1 else _send_pieces(db, pieces))
+            await (limit.on(db.call)("txn", pieces[0]) if len(pieces) == 1 else _send_pieces(db, pieces, limit))
         except (asyncio.CancelledError, IndefiniteError):
             if len(pieces) > 1:
                 db.leave_transaction(keyspace, operations, request_id)
             raise
         except Conflict as conflict:
             for lock in self._required if conflict.is_final else ():
-                await lock._explain_conflict()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(limit.left_s):
+                        await lock._explain_conflict()
             raise
 
     def rollback(self) -> None:
@@ -236,13 +254,13 @@ class Transaction:
 
 
 async def run_in_transaction(
-    db: Database, work: Callable[[Transaction], Awaitable[Result]], keyspace: str, timeout_s: float
+    db: Database, work: Callable[[Transaction], Awaitable[Result]], keyspace: str, timeout_s: float | None
 ) -> Result:
     """Run `work` in a transaction. Retry after each Conflict until the timeout."""
     contended: Collection[tuple[str, bytes]] = ()
-    backoff = Backoff(timeout_s)
+    backoff = Backoff(timeout_s, db.timeout_s)
     while True:
-        tx = Transaction(db, keyspace)
+        tx = Transaction(db, keyspace, backoff.request_s)
         try:
             if not contended:
                 return await _run_once(tx, work, backoff)
@@ -259,7 +277,7 @@ async def run_in_transaction(
 async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: Backoff) -> Result:
     try:
         result = await work(tx)
-    except (Conflict, LockLost):
+    except (Conflict, LockLost, ShardUnavailable):
         raise
     except Exception:
         if not (tx.is_over or tx.may_be_committed):
@@ -276,15 +294,16 @@ async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Res
     return result
 
 
-async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_s: float) -> list[Entry]:
+async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_s: float | None) -> list[Entry]:
     """Read keys at one point in time: in one request if they fit, otherwise by reading and then validating."""
-    backoff, fits = Backoff(timeout_s), len(keys) <= db.sizes.shared.operations
+    backoff, fits = Backoff(timeout_s, db.timeout_s), len(keys) <= db.sizes.shared.operations
     fields = given(ops=[Body(op="get", key=key) for key in keys], keyspace=keyspace)
     while True:
         try:
             if fits:
-                return [*map(Entry.from_wire, (await TXN.send(db.call, fields))["results"])]
-            transaction = Transaction(db, keyspace)
+                call = TimeLimit(backoff.request_s()).on(db.call)
+                return [*map(Entry.from_wire, (await TXN.send(call, fields))["results"])]
+            transaction = Transaction(db, keyspace, backoff.request_s)
             entries = await transaction.get_many(keys)
             await transaction.validate()
             return entries
@@ -300,13 +319,21 @@ async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_
 class Backoff:
     """Exponential backoff with jitter and a deadline."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self._end_s = asyncio.get_running_loop().time() + timeout_s
+    def __init__(self, timeout_s: float | None, default_s: float | None = None) -> None:
+        """A timeout of 0 allows one attempt, whose requests have their default limits."""
+        given_s = default_s if timeout_s is None else timeout_s and as_timeout(timeout_s)
+        self.timeout_s = _RETRIES_S if given_s is None else given_s
+        self._request_s_min = min(given_s / 2, _LAST_REQUEST_S) if given_s else None
+        self._end_s = asyncio.get_running_loop().time() + self.timeout_s
         self._pause_s = _PAUSE_S
 
     @property
     def left_s(self) -> float:
         return self._end_s - asyncio.get_running_loop().time()
+
+    def request_s(self) -> float | None:
+        """Return the limit of a request that begins now. Without a minimum, contention would end in OutcomeUnknown."""
+        return self._request_s_min and max(self.left_s, self._request_s_min)
 
     async def wait(self) -> bool:
         """Sleep before the next attempt. Return False if that would pass the deadline."""
@@ -321,12 +348,12 @@ class Backoff:
 # ---- transactions that exceed one message ----
 
 
-async def _send_pieces(db: Database, pieces: list[CheckedTxn]) -> None:
+async def _send_pieces(db: Database, pieces: list[CheckedTxn], limit: TimeLimit) -> None:
     failure: BusKVError = ShardUnavailable("no node is up; see `bus-kv status`")
-    for node in await db.select_replica_nodes(_NODES_MAX):
+    for node in await limit.on(db.select_replica_nodes)(_NODES_MAX):
         try:
             for number, piece in enumerate(pieces, 1):
-                reply = await PIECE.send(db.call, piece | given(piece=[number, len(pieces)]), node=node)
+                reply = await PIECE.send(limit.on(db.call), piece | given(piece=[number, len(pieces)]), node=node)
             if "committed" in reply:
                 return
             # The node restarted, or the earlier pieces expired.

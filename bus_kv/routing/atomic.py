@@ -50,7 +50,7 @@ class Collector:
 
 
 def submit_atomic(
-    router: Router, request: DataRequest, id: RequestId, on_done: OnDone, now_ns: int
+    router: Router, request: DataRequest, id: RequestId, on_done: OnDone, now_ns: int, timeout_ns: int = 0
 ) -> Collector | None:
     """Send an atomic request to the group that owns its keys. `on_done` receives the reply or the error.
 
@@ -82,9 +82,10 @@ def submit_atomic(
     on_results = partial(_on_results, on_done, offset, request.reads if request.verb == "txn" else None)
     if is_settled and b.may_share(batch.kinds) and not knobs.extra_time_ns(count, data_bytes):
         collector = Collector(on_results, count)
-        if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.handles(), now_ns):
+        deadline_ns = router.deadline(now_ns, timeout_ns)
+        if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.handles(), deadline_ns):
             return collector
-    return execute(router, request.keyspace, batch, on_results, now_ns)
+    return execute(router, request.keyspace, batch, on_results, now_ns, timeout_ns=timeout_ns)
 
 
 def _with_decision(request: DataRequest, keyspace: str, home: bytes) -> Batch:
@@ -111,13 +112,14 @@ def execute(
     now_ns: int,
     group: str = "",
     extra_time_ns: int = 0,
+    timeout_ns: int = 0,
 ) -> Collector:
     """Send a numbered atomic batch to `group`, or to the owner of its keys. `on_done` gets one result per operation.
 
-    The deadline is extended by the batch's own extra time, or by `extra_time_ns` if that is more.
+    The default deadline is extended by the batch's own extra time, or by `extra_time_ns` if that is more.
     """
     collector, own_ns = Collector(on_done, len(batch)), batch.extra_time_ns
-    deadlines_ns = [now_ns + router.timeout_ns + max(own_ns, extra_time_ns)] * len(batch)
+    deadlines_ns = [router.deadline(now_ns, timeout_ns, max(own_ns, extra_time_ns))] * len(batch)
     pending = PendingBatch(keyspace, collector.handles(), deadlines_ns, batch, only_group=group)
     pending.at_one = batch.consistency == "one" and pending.is_read
     pending.is_one_request, pending.extra_time_ns = True, own_ns

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
 
+from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from_body
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, Knobs
 from bus_kv.protocol import batch as b
@@ -22,6 +23,20 @@ LATE_NS_MIN = 5 * MILLISECOND_NS
 BACKOFF_NS = 30 * MILLISECOND_NS
 SHORT_BACKOFF_NS = 4 * MILLISECOND_NS
 """About as long as a transaction holds a key. A hand-over takes a few times as long."""
+
+
+class Deadline(int):
+    """A deadline that the caller has chosen. Unlike a default one, it does not tell when its operation began."""
+
+    began_ns: int
+
+
+def split_by_deadline(deadlines_ns: Sequence[int], now_ns: int) -> tuple[list[int], list[int]]:
+    """Return the positions whose deadline has passed, and the others."""
+    return (
+        [i for i, deadline_ns in enumerate(deadlines_ns) if deadline_ns <= now_ns],
+        [i for i, deadline_ns in enumerate(deadlines_ns) if deadline_ns > now_ns],
+    )
 
 
 class Columns(Struct):
@@ -140,7 +155,7 @@ class Columns(Struct):
         )
 
     def select(self, positions: list[int]) -> Columns:
-        """Return the operations at these ascending positions. They must not belong to transactions."""
+        """Return the operations at these ascending positions. They must not divide a transaction."""
 
         def of(column: Any) -> Any:
             return [*map(column.__getitem__, positions)] if column else []
@@ -155,8 +170,10 @@ class Columns(Struct):
             select_sparse(self.ttls_ms, positions),
             select_traces(self.traces, positions),
             of(self.keyspaces),
-            numbers=of(self.numbers),
-            clients=of(self.clients),
+            self.client,
+            of(self.numbers),
+            of(self.indexes),
+            of(self.clients),
         )
 
     def batch(self, consistency: str) -> Batch:
@@ -247,6 +264,18 @@ class Lane:
             taken, self.waiting = self.waiting, Columns()
         else:
             taken, self.waiting = self.waiting.slice(0, count), self.waiting.slice(count, len(self.waiting))
+        return self._pending(taken)
+
+    def take_expired(self, now_ns: int) -> PendingBatch:
+        """Remove the operations whose deadline has passed, and return them as a batch. There must be one."""
+        deadlines_ns = self.waiting.deadlines_ns
+        count = next((i for i, ns in enumerate(deadlines_ns) if ns > now_ns), len(deadlines_ns))
+        if min(deadlines_ns[count:], default=NEVER_NS) > now_ns:
+            return self.take(count)  # the usual case, and far cheaper in a long lane
+        taken, self.waiting = map(self.waiting.select, split_by_deadline(deadlines_ns, now_ns))
+        return self._pending(taken)
+
+    def _pending(self, taken: Columns) -> PendingBatch:
         batch = taken.batch(self.route.level or "")
         pending = PendingBatch(taken.keyspaces[0], taken.handles, taken.deadlines_ns, batch)
         pending.is_one_request = batch.atomic
@@ -268,6 +297,8 @@ class Retried:
     attempts = 0
     """Number of failed attempts."""
     may_be_applied = False
+    held_id = 0
+    """Timer key while a stalled session holds the request back."""
 
     @property
     def is_read(self) -> bool:
@@ -333,7 +364,7 @@ class PendingBatch(Retried):
     handles: Sequence[Any]
     """The caller's handle for each operation, or one for the query."""
     deadlines_ns: Sequence[int]
-    """Deadline for each handle, ascending."""
+    """Deadline for each handle."""
     batch: Batch = field(default_factory=lambda: Batch(b"", []))
     """Empty if there is a query."""
     query: GroupQuery | None = None

@@ -12,7 +12,6 @@ The rest of the file handles failures.
 from __future__ import annotations
 
 from abc import abstractmethod
-from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 from weakref import WeakValueDictionary
@@ -39,7 +38,7 @@ from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
 from bus_kv.routing.peers import ANY, Peers
-from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
+from bus_kv.routing.pending import TRANSACTIONS, WRITES, Deadline, Lane, PendingBatch, Route, split_by_deadline
 from bus_kv.subjects import Subjects
 
 Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
@@ -94,13 +93,26 @@ class Router:
         """Correlation -> node and batches of a message that timed out. A late reply can still complete them."""
         self.timers: Timers[Lane | PendingBatch] = Timers()
         self._id = 0
+        self._has_own_deadlines = False
+        """Whether any caller has chosen a deadline. Until then, those of a lane or batch ascend."""
 
     # ---- 1. accept operations ----
 
-    def submit_transaction(self, group: str, keyspace: str, batch: Batch, handles: list[Any], now_ns: int) -> bool:
+    def deadline(self, now_ns: int, timeout_ns: int, extra_ns: int = 0) -> int:
+        """Return the deadline for a caller's timeout. With 0, return the default one plus `extra_ns`."""
+        if not timeout_ns:
+            return now_ns + self.timeout_ns + extra_ns
+        deadline = Deadline(now_ns + timeout_ns)
+        deadline.began_ns, self._has_own_deadlines = now_ns, True
+        return deadline
+
+    def _earliest(self, deadlines_ns: Sequence[int]) -> int:
+        return min(deadlines_ns) if self._has_own_deadlines else deadlines_ns[0]
+
+    def submit_transaction(self, group: str, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int) -> bool:
         """Queue a single-group transaction for a bundle. Return False if it must be sent alone."""
         lane = self._open_lane(Route(group, TRANSACTIONS, batch.consistency))
-        if not lane.waiting.add_transaction(keyspace, batch, handles, now_ns + self.timeout_ns):
+        if not lane.waiting.add_transaction(keyspace, batch, handles, deadline_ns):
             return False
         self.outstanding += len(handles)
         self.dirty[lane] = None
@@ -165,7 +177,7 @@ class Router:
                     self._enqueue(pending, group, now_ns)
             check_ns = lane.late_ns if lane.late_ns > now_ns else NEVER_NS
         if lane.waiting.keys:
-            self.timers.start_by(lane.id, min(check_ns, lane.waiting.deadlines_ns[0]), lane)
+            self.timers.start_by(lane.id, min(check_ns, self._earliest(lane.waiting.deadlines_ns)), lane)
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         """Take up to `count` operations that fit into one message, and number the writes."""
@@ -209,7 +221,8 @@ class Router:
             pending.give_up_ns = now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         else:
             attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS + pending.extra_time_ns
-            pending.give_up_ns = min(now_ns + attempt_ns, pending.deadlines_ns[-1])
+            last_ns = NEVER_NS if self._has_own_deadlines else pending.deadlines_ns[-1]  # see `Session._on_expiry`
+            pending.give_up_ns = min(now_ns + attempt_ns, last_ns)
         self.timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
         self.peers[node].in_flight += 1
         if lane := pending.lane:
@@ -384,8 +397,10 @@ class Router:
             rest = pending.select(left)
             rest.to_any_replica = pending.to_any_replica
             if done and pending.is_read and all(map(self._is_bulk, rest.handles)):
-                # Nobody knew how much there is to read, so the time limit applies to each reply.
-                rest.deadlines_ns = [now_ns + self.timeout_ns] * len(left)
+                # Nobody knew how much there is to read, so the default limit applies to each reply.
+                rest.deadlines_ns = [
+                    ns if type(ns) is Deadline else now_ns + self.timeout_ns for ns in rest.deadlines_ns
+                ]
             self._dispatch(rest, now_ns)
 
     def _on_late_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
@@ -433,18 +448,18 @@ class Router:
         pending.to_any_replica = pending.at_one
         pending.by_shard = isinstance(failure, WrongShard) and pending.attempts > 1
         retry_ns = now_ns + pending.pause_ns(failure, self._knobs)
-        expired = bisect_right(pending.deadlines_ns, retry_ns)
+        expired, others = split_by_deadline(pending.deadlines_ns, retry_ns)
         if (
             not failure.retriable
-            or expired == len(pending.handles)
+            or not others
             or (self._is_gateway and isinstance(failure, Overloaded))
             or (pending.only_group and isinstance(failure, WrongShard))
         ):
             self._finish(pending, failure)
             return
         if expired:
-            self._finish(pending.select(range(expired)), failure)
-            pending = pending.select(range(expired, len(pending.handles)))
+            self._finish(pending.select(expired), failure)
+            pending = pending.select(others)
         if failure.refreshes_map:
             self._refresh_map(now_ns)
         pending.id = self._next_id()
@@ -475,7 +490,7 @@ class Router:
             group = self._group(id or "")
             if group is None:
                 self._on_no_group(piece, self.map, now_ns)
-            elif piece.deadlines_ns[0] <= now_ns:
+            elif self._earliest(piece.deadlines_ns) <= now_ns:
                 late = ShardUnavailable(f"group {group.id} did not reply in time; send it again")
                 self._retry_later(piece, late, now_ns)
             elif piece.to_any_replica or (
@@ -506,8 +521,8 @@ class Router:
     def on_deadline(self, now_ns: int) -> None:
         for item in self.timers.pop_due(now_ns):
             if isinstance(item, Lane):
-                if expired := bisect_right(item.waiting.deadlines_ns, now_ns):
-                    self._finish(item.take(expired), self._unavailable(item.route.group))
+                if item.waiting.keys and self._earliest(item.waiting.deadlines_ns) <= now_ns:
+                    self._finish(item.take_expired(now_ns), self._unavailable(item.route.group))
                 self.dirty[item] = None
             elif not item.is_sent:  # its retry is due
                 item.id = 0

@@ -72,6 +72,7 @@ class Driver:
         after_turn: Callable[[], None] = lambda: None,
         trace: Callable[[m.Span], None] = lambda _: None,
         failovers: Callable[[], Awaitable[list[tuple[str, bytes]]]] | None = None,
+        on_stalled: Callable[[bool], None] | None = None,
     ) -> None:
         """Create a driver.
 
@@ -82,6 +83,7 @@ class Driver:
         - `after_turn`: called when a turn's effects are performed.
         - `trace`: receives finished spans.
         - `failovers`: performs `ReadFailovers`. It raises BusError.
+        - `on_stalled`: learns whether the server lags behind. The machine then limits its output, and turns go on.
         """
         self.machine = machine
         self.halt: m.Halt | None = None
@@ -91,6 +93,7 @@ class Driver:
         self._subjects = subjects or {}
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
         self._trace, self._failovers = trace, failovers
+        self._on_stalled, self._is_stalled = on_stalled, False
         self._inbox = m.Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
         self._loop = asyncio.get_running_loop()
         self._running: asyncio.Future[m.Halt] | None = None
@@ -335,14 +338,22 @@ class Driver:
     def _write(self) -> None:
         """Write to the sockets. If a server lags behind, pause the turns, so that the inbox limits the output too."""
         for bus in (self._bus, self._requests):
-            if bus.unsent and bus.write() and not isinstance(self._next_turn, asyncio.Task):
+            if bus.unsent and bus.write() and not self._is_stalled:
+                self._is_stalled, written = True, self._spawn(self._turn_when_written(bus))
+                if self._on_stalled is not None:
+                    self._on_stalled(True)
+                    continue
                 if self._next_turn is not None:
                     self._next_turn.cancel()
-                self._next_turn = self._spawn(self._turn_when_written(bus))
+                self._next_turn = written
 
     async def _turn_when_written(self, bus: NatsBus) -> None:
         await bus.written()
-        self._on_scheduled()
+        self._is_stalled = False
+        if self._on_stalled is None:
+            self._on_scheduled()
+        else:
+            self._on_stalled(False)
 
     @property
     def _disk(self) -> DiskLog:

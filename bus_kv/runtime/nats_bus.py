@@ -622,7 +622,7 @@ class NatsBus:
         except (NatsError, TimeoutError, OSError) as error:
             raise BusError(f"JetStream stream {stream} cannot be read: {reason_of(error)}") from None
 
-    async def close(self) -> None:
+    async def close(self, deadline_s: float = 2.0) -> None:
         self._closing = True
         for task in (self._reopening, self._making_room):
             if task is not None:
@@ -632,7 +632,7 @@ class NatsBus:
         self.write()
         # uvloop raises RuntimeError for a closing transport while the server is down.
         with contextlib.suppress(TimeoutError, NatsError, OSError, RuntimeError):
-            async with _timeout(2.0):
+            async with _timeout(deadline_s):
                 await self._client.close()
 
 

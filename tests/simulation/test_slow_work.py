@@ -55,6 +55,7 @@ async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
     db = SimpleNamespace(
         sizes=Sizes(1 << 20),
         call=call,
+        timeout_s=None,
         new_request_id=session.new_request_id,
         select_replica_nodes=lambda _: asyncio.sleep(0, [stage.executor.name]),
         leave_transaction=lambda *_: None,

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-WRONG_KINDS: tuple[Any, ...] = (None, 1, True, {"a": 1}, ["a"], memoryview(b"a"), bytearray(b"a"))
+WRONG_KINDS: tuple[Any, ...] = (None, 1, True, {"a": 1}, ["a"])
 WRONG_COUNTS: tuple[Any, ...] = ("5", True, 1.5, [])
 WRONG_VERSIONS: tuple[Any, ...] = ("1,2", 7, {})
 
@@ -159,7 +159,7 @@ def wrong_calls(db: Client) -> list[tuple[type[Exception], Callable[[], Any]]]:
         *[lambda junk=junk: db.get_many(["a"], keyspace=junk) for junk in (None, 1, ["default"])],
         *[lambda junk=junk: db.put("bad", "1", request_id=junk) for junk in (1, ["a", 1])],
         *[lambda junk=junk: db.scan(limit=junk) for junk in WRONG_COUNTS],
-        *[lambda junk=junk: db.scan(junk) for junk in (1, ["a"], memoryview(b"a"))],
+        *[lambda junk=junk: db.scan(junk) for junk in (1, ["a"])],
         lambda: db.scan(reverse=1),  # type: ignore[arg-type]
         lambda: db.scan(page_size=None),  # type: ignore[arg-type]
         lambda: db.count(prefix=1),  # type: ignore[arg-type]

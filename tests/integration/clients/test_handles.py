@@ -169,7 +169,7 @@ async def test_an_update_that_fails_writes_nothing(orders: KeyspaceHandle[Order]
         return RICE
 
     with pytest.raises(Conflict, match="kept changing"):
-        await orders.update("a", disturb, timeout_s=0.05)
+        await orders.update("a", disturb, timeout_s=0)
     with pytest.raises(PreconditionFailed):  # the function's own error is no reason to repeat it
         await orders.update("a", lambda _: orders.put("a", RICE, if_absent=True))  # type: ignore[arg-type, return-value]
     with pytest.raises(ValueMismatch):  # a forgotten `return`

@@ -22,7 +22,7 @@ class Cluster:
     """Holds every key at version (3, 7). The first commits fail with the given errors."""
 
     def __init__(self, *failures: BusKVError) -> None:
-        self.sizes, self.key_locks = Sizes(1 << 20), KeyLocks()
+        self.sizes, self.key_locks, self.timeout_s = Sizes(1 << 20), KeyLocks(), None
         self.asked: list[dict[str, Any]] = []
         self._failures = [*failures]
 

@@ -47,6 +47,7 @@ async def commit(last: Callable[[str], dict[str, Any]]) -> list[str]:
     db = SimpleNamespace(
         sizes=Sizes(1 << 20),
         call=call,
+        timeout_s=None,
         select_replica_nodes=nodes,
         new_request_id=lambda: "c:1",
         leave_transaction=lambda *_: None,
@@ -90,7 +91,7 @@ async def test_the_outcome_stays_unknown_if_the_retry_is_refused() -> None:
     async def call(verb: str, fields: dict[str, Any]) -> dict[str, Any]:
         raise failures.pop(0)
 
-    db = SimpleNamespace(sizes=Sizes(1 << 20), call=call, new_request_id=lambda: "c:1")
+    db = SimpleNamespace(sizes=Sizes(1 << 20), call=call, timeout_s=None, new_request_id=lambda: "c:1")
     tx = Transaction(cast("Any", db), "default")
     tx.put("k", "v")
     told: list[tuple[type, bool]] = []
