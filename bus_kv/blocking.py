@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, ItemsView, Iterator, Mapping, ValuesView
 from concurrent.futures import Future
@@ -25,6 +26,7 @@ from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from bus_kv.runtime.background import Background, Blocking, Call, blocking, in_waiting_thread, typed_blocking
+from bus_kv.runtime.forks import after_fork, notice_fork
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,6 +47,8 @@ class DistributedKVDB:
 
     Methods, limits and errors are those of `bus_kv.Client`. A method that changes the cluster returns when the change
     is in effect. If that takes more than 60 s, it raises OutcomeUnknown and the change continues.
+
+    In a forked child it connects again by itself. Locks, sessions and transactions stay with the parent.
     """
 
     def __init__(self) -> None:
@@ -57,20 +61,25 @@ class DistributedKVDB:
         self._creating: asyncio.Lock
         self._is_empty = False
         """Whether the local cluster has no shard yet. The first use of a key creates one."""
+        after_fork(self, DistributedKVDB._on_fork)
+
+    def _on_fork(self) -> None:
+        self._opening, self._creating, self._cluster = threading.RLock(), asyncio.Lock(), None
 
     def initialize(self, node_id: str = "node1", host: str | None = None, port: int = 4222, **connection: Any) -> None:
         """Start a local cluster with one node named `node_id`. With `host`, connect to an existing cluster instead.
 
         A local cluster and its data are deleted by `close`, or when the program exits. `connection` takes the
-        options of `bus_kv.connect`; `servers` can replace `host` and `port`. Raises PreconditionFailed if already
-        open.
+        options of `bus_kv.connect`, such as `timeout_s`; `servers` can replace `host` and `port`. Raises
+        PreconditionFailed if already open.
         """
+        notice_fork()
         with self._opening:
             if self._background is not None:
                 raise PreconditionFailed("the database is already initialized: close() it first")
             if host is not None:
                 connection["servers"] = f"{host}:{port}"
-            background = Background(self._opened(node_id, connection))
+            background = Background(self._opened(node_id, connection), lambda: self._db._reopened())
             self._db = background.__enter__()
             self._background = background
 
@@ -89,6 +98,7 @@ class DistributedKVDB:
 
     def close(self) -> None:
         """Close the connection and stop the local cluster, if any. A second call does nothing."""
+        notice_fork()
         with self._opening:
             background, self._background = self._background, None
             if background is not None:
@@ -145,7 +155,7 @@ class DistributedKVDB:
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         background = self._live
-        result = background.run(self._invoke(method, *arguments, **options))
+        result = background.run(lambda: self._invoke(method, *arguments, **options))
         return background.iterate(result) if isinstance(result, AsyncIterator) else result
 
     async def _invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -156,7 +166,9 @@ class DistributedKVDB:
 
     async def _ensure_shard(self) -> None:
         if self._is_empty:
-            await self._create_shard(FIRST_SHARD, if_empty=True)
+            with suppress(PreconditionFailed):  # another process of a fork was first
+                await self._create_shard(FIRST_SHARD, if_empty=True)
+            self._is_empty = False
 
     def watch(
         self,
@@ -172,8 +184,8 @@ class DistributedKVDB:
     ) -> BlockingWatch:
         """Begin a watch: `for change in db.watch("jobs/")`. See `Client.watch`."""
         background, flags = self._live, {"values": values, "keys_only": keys_only, "details": details}
-        call = self._invoke(Client.watch, prefix, key=key, since=since, keyspace=keyspace, timeout_s=timeout_s, **flags)
-        return BlockingWatch(background.run(call), background)
+        options = {"key": key, "since": since, "keyspace": keyspace, "timeout_s": timeout_s, **flags}
+        return BlockingWatch(background.run(lambda: self._invoke(Client.watch, prefix, **options)), background)
 
     @overload
     def keyspace(self, name: str) -> BlockingHandle[bytes, Text]: ...
@@ -189,15 +201,20 @@ class DistributedKVDB:
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result, for example `db.wait(receipt.all())`."""
-        return self._live.run(work)
+        unclaimed = [work]
+        try:
+            return self._live.run(unclaimed.pop)
+        finally:
+            with suppress(IndexError):  # Python warns of a coroutine that was neither awaited nor closed
+                unclaimed.pop().close()
 
     def put_async(self, key: Text, value: Text, **options: Any) -> Future[Receipt]:
         """Start a `put` and return a future for its receipt."""
-        return self._live.submit(self._invoke(Client.put, key, value, **options))
+        return self._live.submit(lambda: self._invoke(Client.put, key, value, **options))
 
     def get_async(self, key: Text, **options: Any) -> Future[Entry]:
         """Start a `get` and return a future for its entry."""
-        return self._live.submit(self._invoke(Client.get, key, **options))
+        return self._live.submit(lambda: self._invoke(Client.get, key, **options))
 
     # ---- transactions ----
 
@@ -215,7 +232,7 @@ class DistributedKVDB:
         background, calls = self._live, SimpleQueue[Call | None]()
         work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingTransaction(tx, background)), calls)
         options = {"keyspace": keyspace, "timeout_s": timeout_s}
-        returned: T = background.run(self._invoke(Client.run, work_in_this_thread, **options), calls)
+        returned: T = background.run(lambda: self._invoke(Client.run, work_in_this_thread, **options), calls)
         return returned
 
     # ---- locks, elections and sessions ----
@@ -239,7 +256,7 @@ class DistributedKVDB:
 
     def create_shard(self, shard_id: str, start_key: Text = b"", end_key: Text | None = None) -> None:
         """Create a shard for [start_key, end_key). Raises PreconditionFailed on an overlap; use `split_shard` then."""
-        self._live.run(self._create_shard(shard_id, start_key, end_key))
+        self._live.run(lambda: self._create_shard(shard_id, start_key, end_key))
 
     async def _create_shard(
         self, id: str, start: Text = b"", end: Text | None = None, *, if_empty: bool = False
@@ -251,12 +268,12 @@ class DistributedKVDB:
 
     def delete_shard(self, shard_id: str, *, force: bool = False) -> None:
         """Delete a shard, leaving its range unowned. Raises PreconditionFailed if it has keys and `force` is False."""
-        self._live.run(self._db.delete_shard(shard_id, force=force))
+        self._live.run(lambda: self._db.delete_shard(shard_id, force=force))
 
     def split_shard(self, shard_id: str, split_key: Text | None = None) -> str:
         """Split a shard at `split_key`, by default in the middle. Return the id of the new, upper shard."""
         fields = {"shard": shard_id} | ({} if split_key is None else {"at": split_key})
-        return str(self._live.run(self._db.admin("split", fields))["new"]["id"])
+        return str(self._live.run(lambda: self._db.admin("split", fields))["new"]["id"])
 
     def merge_shards(self, shard_id: str, right_id: str) -> None:
         """Merge the shard `right_id` into its left neighbour `shard_id`. They may be in different groups."""
@@ -279,7 +296,7 @@ class DistributedKVDB:
 
     def get_shard_for_key(self, key: Text) -> str:
         """Return the id of the shard that owns a key. Raises NoShard."""
-        return self._live.run(self._shard_of(key))
+        return self._live.run(lambda: self._shard_of(key))
 
     async def _shard_of(self, key: Text) -> str:
         await self._ensure_shard()
@@ -288,9 +305,9 @@ class DistributedKVDB:
     def promote_replica_to_primary(self, shard_id: str, node_id: str | None = None) -> None:
         """Make a member the primary of a shard's group. The default is the member with the newest data."""
         if node_id is None:
-            self._live.run(self._db.admin("failover", {"shard": shard_id}))
+            self._live.run(lambda: self._db.admin("failover", {"shard": shard_id}))
         else:
-            self._live.run(self._db.admin("transfer", {"shard": shard_id, "to": node_id}))
+            self._live.run(lambda: self._db.admin("transfer", {"shard": shard_id, "to": node_id}))
 
     def set_replication_factor(self, count: int) -> None:
         """Set the number of replicas per shard. It is capped by the number of nodes."""
@@ -298,7 +315,7 @@ class DistributedKVDB:
 
     def set_consistency_level(self, level: str) -> None:
         """Set the default consistency level: "one", "quorum" or "all"."""
-        self._live.run(self._db.admin("config", {"consistency": level}))
+        self._live.run(lambda: self._db.admin("config", {"consistency": level}))
 
     def _change(self, change: Callable[..., Awaitable[object]], *arguments: Any) -> None:
         async def with_timeout() -> None:
@@ -311,7 +328,7 @@ class DistributedKVDB:
                     "to wait for it"
                 ) from None
 
-        self._live.run(with_timeout())
+        self._live.run(with_timeout)
 
     # ---- nodes ----
 
@@ -320,18 +337,19 @@ class DistributedKVDB:
 
         Raises PreconditionFailed if `initialize` did not start the cluster.
         """
-        background = self._live
-        if self._cluster is None:
+        notice_fork()
+        background, cluster = self._live, self._cluster
+        if cluster is None:
             raise PreconditionFailed(
                 "this cluster was not started here: start the node on its own machine with "
                 f"bus-kv serve node --id {node_id} --data DIR --nats URL"
             )
-        background.run(self._cluster.add_node(node_id))
+        background.run(lambda: cluster.add_node(node_id))
         self._change(administration.replicated)
 
     def detect_node_failure(self, node_id: str) -> bool:
         """Probe a node and return True if it does not reply. Raises NodeUnknown."""
-        return self._live.run(self._is_silent(node_id))
+        return self._live.run(lambda: self._is_silent(node_id))
 
     async def _is_silent(self, node: str) -> bool:
         known = [n.id for n in (await self._db.map()).nodes]
@@ -373,14 +391,14 @@ class BlockingWatch(Blocking[Watch[Value]]):
     """A blocking `Watch`. One thread at a time may use it."""
 
     def fetch(self, wait_ms: int = WAIT_MS) -> list[Change[Value]]:
-        return self._background.run(self._target.fetch(wait_ms))
+        return self._background.run(lambda: self._target.fetch(wait_ms))
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Change[Value]:
         # Only a poll needs the client's thread.
-        return self._target.take() or self._background.run(self._target.__anext__())
+        return self._target.take() or self._background.run(self._target.__anext__)
 
     @property
     def cursor(self) -> str | None:
@@ -435,7 +453,7 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     select_node_for_key = blocking(KeyspaceHandle.select_node_for_key)
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        result = self._background.run(self._invoke(method, *arguments, **options))
+        result = self._background.run(lambda: self._invoke(method, *arguments, **options))
         if isinstance(result, Watch):
             return BlockingWatch(result, self._background)
         return self._background.iterate(result) if isinstance(result, AsyncIterator) else result
@@ -450,7 +468,7 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     ) -> V:
         calls = SimpleQueue[Call | None]()
         arguments = (KeyspaceHandle.update, key, in_waiting_thread(function, calls))
-        value: V = self._background.run(self._invoke(*arguments, ttl_ms=ttl_ms, timeout_s=timeout_s), calls)
+        value: V = self._background.run(lambda: self._invoke(*arguments, ttl_ms=ttl_ms, timeout_s=timeout_s), calls)
         return value
 
     def mirror(self, prefix: Text | None = None, *, sync_interval_s: float = 5.0) -> BlockingMirror[V]:
@@ -472,7 +490,9 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     def run(self, work: Callable[[BlockingHandleTransaction[V, W]], T], *, timeout_s: float | None = None) -> T:
         background, calls = self._background, SimpleQueue[Call | None]()
         work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingHandleTransaction(tx, background)), calls)
-        returned: T = background.run(self._invoke(KeyspaceHandle.run, work_in_this_thread, timeout_s=timeout_s), calls)
+        returned: T = background.run(
+            lambda: self._invoke(KeyspaceHandle.run, work_in_this_thread, timeout_s=timeout_s), calls
+        )
         return returned
 
     def within(self, tx: BlockingTransaction | BlockingHandleTransaction[Any, Any]) -> BlockingHandleTransaction[V, W]:
@@ -502,10 +522,23 @@ class BlockingHandleTransaction(Blocking[HandleTransaction[V, W]]):
 class BlockingMirror(Blocking[Mirror[V]], Mapping[str, V]):
     """A blocking `Mirror`: `with settings.mirror("flags/") as flags:`. Any thread may read it."""
 
-    sync = blocking(Mirror.sync)
+    _pid = 0
+    """The process whose tasks keep the mirror current; 0 unless it is open."""
+
+    def _here(self, *, catches_up: bool = True) -> Mirror[V]:
+        if self._pid not in (0, os.getpid()):
+            with suppress(ClientClosed):
+                self._call(Mirror._resume, catches_up=catches_up)
+            self._pid = os.getpid()
+        return self._target
+
+    def sync(self, timeout_s: float | None = None) -> None:
+        self._here(catches_up=False)
+        self._call(Mirror.sync, timeout_s)
 
     def __enter__(self) -> Self:
         self._call(Mirror.__aenter__)
+        self._pid = os.getpid()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -513,24 +546,24 @@ class BlockingMirror(Blocking[Mirror[V]], Mapping[str, V]):
             self._call(Mirror.__aexit__)
 
     def __getitem__(self, key: Text) -> V:
-        return self._target[key]
+        return self._here()[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._target)
+        return iter(self._here())
 
     def __len__(self) -> int:
-        return len(self._target)
+        return len(self._here())
 
     def items(self) -> ItemsView[str, V]:
-        return self._target.items()
+        return self._here().items()
 
     def values(self) -> ValuesView[V]:
-        return self._target.values()
+        return self._here().values()
 
     @property
     def errors(self) -> dict[str, ValueMismatch]:
-        return self._target.errors
+        return self._here().errors
 
     @property
     def stale_s(self) -> float:
-        return self._target.stale_s
+        return self._here().stale_s

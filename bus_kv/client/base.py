@@ -6,8 +6,8 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import Callable, Generator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Self
 
 from bus_kv.client import queries
@@ -38,11 +38,14 @@ from bus_kv.routing.router import shard_of
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.driver import Driver
+from bus_kv.runtime.forks import after_fork
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects, is_id, keyspace_of_inbox
 
 log = logging.getLogger("bus_kv.client")
 
+FORKED = "this asyncio client belongs to the process that this one was forked from: call connect() after the fork"
+CONNECT_PAUSE_S = 1.0
 OPEN_S = 10.0
 CLOSE_S = 2.0
 """Time that `close` waits for unfinished writes; about twice the duration of a failover."""
@@ -82,6 +85,7 @@ class ClientBase(Administration):
         """Futures of all calls in progress. They are tracked here because a failed session may lose some."""
         self._closed = "the client is not open"
         """The reason why calls are refused; empty while the client is open."""
+        after_fork(self, ClientBase._on_fork)
 
     # ---- from a call to its future ----
 
@@ -138,6 +142,8 @@ class ClientBase(Administration):
 
     def new_request_id(self) -> str:
         """Return a new, unique request_id."""
+        if self._closed == FORKED:
+            raise ClientClosed(FORKED)
         return self._session.new_request_id()
 
     async def call(
@@ -244,9 +250,17 @@ class ClientBase(Administration):
         return self.__aenter__().__await__()
 
     async def open(self, deadline_s: float = OPEN_S) -> None:
-        self._loop = asyncio.get_running_loop()
         await self._bus.open(deadline_s)
-        payload = self._bus.max_payload_bytes
+        self._prepare(self._bus.max_payload_bytes)
+        try:
+            await self._bus.receive_replies(self._driver.offer)
+        except (Forbidden, asyncio.CancelledError):
+            await self._bus.close()
+            raise
+        self._start()
+
+    def _prepare(self, payload: int) -> None:
+        self._loop = asyncio.get_running_loop()
         subjects = Subjects(self._options.root)
         self._tracer = call_tracer(self._options.servers[0])
         keyspace = keyspace_of_inbox(self._options.inbox_prefix)
@@ -263,13 +277,10 @@ class ClientBase(Administration):
             inbox_messages_max=self._knobs.inbox_messages_max,
             on_stalled=self._on_stalled,
         )
-        try:
-            await self._bus.receive_replies(self._driver.offer)
-        except (Forbidden, asyncio.CancelledError):
-            await self._bus.close()
-            raise
-        if not keyspace:  # the events show the shard bounds of all keyspaces
-            self._driver.listen("map", subjects.map_event, is_optional=True)
+
+    def _start(self) -> None:
+        if not isinstance(self._session, KeyspaceSession):  # the events show the shard bounds of all keyspaces
+            self._driver.listen("map", Subjects(self._options.root).map_event, is_optional=True)
         self._closed = ""
         self._task = self._loop.create_task(self._run())
         self._task.add_done_callback(lambda _: self._on_closed())
@@ -287,6 +298,8 @@ class ClientBase(Administration):
         returns. Sessions and waits for locks end first. A block that holds a lock is cancelled, and releases it.
         A shorter timeout of `connect` replaces the 2 s.
         """
+        if self._closed == FORKED:
+            return
         wait_s = min(self.timeout_s or CLOSE_S, CLOSE_S)
         with suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
@@ -353,3 +366,43 @@ class ClientBase(Administration):
                 return ClientClosed(self._closed)
             outcome.retriable = False
         return outcome
+
+    # ---- in a forked child (bus_kv/DESIGN.md, "Forks") ----
+
+    def _on_fork(self) -> None:
+        self._id = b.shown_name(self._id) + secrets.token_hex(16)
+        if self._task is None:  # each child may open it, so each needs an inbox of its own
+            self._bus = NatsBus(self._options, self._on_restored)
+        else:
+            self._closed = FORKED
+
+    @asynccontextmanager
+    async def _reopened(self) -> AsyncIterator[Self]:
+        """Begin anew on the running loop. Calls are accepted at once, and wait for the connection."""
+
+        async def connect() -> None:
+            while True:
+                try:
+                    await self._bus.open()
+                    break
+                except Exception as error:
+                    log.warning("the client cannot connect after a fork, and keeps trying: %s", error)
+                    await asyncio.sleep(CONNECT_PAUSE_S)
+            with suppress(Forbidden):  # each call raises it
+                await self._bus.receive_replies(self._driver.offer)
+            self._resize(self._bus.max_payload_bytes)
+            self._on_restored()
+            self._on_stalled(False)
+
+        self._inherited = {**vars(self)}  # if the parent's tasks were freed, their cleanup would run here
+        strategy = self._session.peers.strategy_name
+        ClientBase.__init__(self, self._options, self._knobs, self._id, strategy, self.timeout_s)
+        self._prepare(self.sizes.max_payload)
+        self._on_stalled(True)
+        self._start()
+        connecting = asyncio.create_task(connect())
+        try:
+            yield self
+        finally:
+            connecting.cancel()
+            await self.close()

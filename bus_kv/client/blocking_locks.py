@@ -22,19 +22,20 @@ class BlockingTenure(Blocking[Kept]):
     def wait_lost(self, timeout_s: float | None = None) -> bool:
         """Wait until it is lost or given up, and return True. Return False after `timeout_s` seconds."""
         with suppress(ClientClosed, OutcomeUnknown):
-            return self._background.run(self._target.wait_lost(timeout_s))
+            return self._background.run(lambda: self._target.wait_lost(timeout_s))
         return True
 
     def _begin(self) -> None:
         try:
-            self._background.run(self._target._begin())
+            self._background.run(self._target._begin)
         except (KeyboardInterrupt, SystemExit):  # it may have begun at that moment
             self._end()
             raise
 
     def _end(self) -> None:
         with suppress(ClientClosed, OutcomeUnknown):
-            self._background.run(self._target._end())
+            if not self._target._is_inherited:
+                self._background.run(self._target._end)
 
     def __enter__(self) -> Self:
         self._begin()
@@ -90,7 +91,7 @@ class BlockingElection(Blocking[Election]):
             return await anext(leaders)
 
         while True:
-            yield self._background.run(take())
+            yield self._background.run(take)
 
 
 class BlockingSession(BlockingTenure[KeySession[Stored]]):

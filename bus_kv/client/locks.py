@@ -6,6 +6,7 @@ Each has one task that owns its keys and deletes them when it is cancelled. So a
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
@@ -154,6 +155,11 @@ class Tenure:
         self._cancellations = 0
         """Those that the block's task had when it entered."""
         self._has_cancelled = self._is_given_up = False
+        self._pid = os.getpid()
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._pid != os.getpid()
 
     async def _take(self) -> None:
         """Get the keys."""
@@ -163,6 +169,8 @@ class Tenure:
         raise NotImplementedError
 
     async def _begin(self) -> None:
+        if self._is_inherited:
+            self.check()
         if self._owner is not None or self._is_given_up:
             raise RuntimeError(f"this object for {self._what} has been used: get a new one from the client")
         loop = asyncio.get_running_loop()
@@ -190,7 +198,8 @@ class Tenure:
         finally:
             self._refuse(ClientClosed(_CLOSED))
             self._db.tenures.open.discard(self)
-            await self._delete()
+            if not self._is_inherited:
+                await self._delete()
 
     def _refuse(self, error: Exception) -> None:
         if not self._begun.done():
@@ -198,6 +207,8 @@ class Tenure:
 
     async def _end(self, wait_s: float = RELEASE_S) -> None:
         """Delete the keys. If another task runs the block, cancel that, and let its end delete them."""
+        if self._is_inherited:
+            return
         self._keeper.end("it was given up")
         if self._block in (None, asyncio.current_task()):
             self._block, self._is_given_up = None, True
@@ -212,6 +223,8 @@ class Tenure:
             self._owner.cancel()
 
     def _why_ended(self) -> str:
+        if self._is_inherited:
+            return "it belongs to the process that this one was forked from"
         return self._keeper.why_ended() or ("" if self._has_begun else "it has not begun")
 
     def check(self) -> None:

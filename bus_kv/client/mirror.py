@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from contextlib import suppress
 from typing import Generic, Protocol, Self, TypeVar
 
 from bus_kv.client.arguments import Text
@@ -72,12 +73,27 @@ class Mirror(Mapping[str, V]):
         if self._tasks:
             raise RuntimeError("this mirror is already open")
         await self._load()
-        works = self._follow, self._confirm
-        self._tasks = [asyncio.create_task(self._repeat(work), name="bus_kv mirror") for work in works]
+        self._start()
         return self
 
+    def _start(self) -> None:
+        works = self._follow, self._confirm
+        self._tasks = [asyncio.create_task(self._repeat(work), name="bus_kv mirror") for work in works]
+
+    async def _resume(self, *, catches_up: bool) -> None:
+        """Continue in a forked child."""
+        if not self._tasks:
+            return
+        if self._tasks[0].get_loop() is not asyncio.get_running_loop():
+            # The fork may have come between a fetch and the end of `_apply`.
+            self._contents.watch = self._new_watch(self._contents.cursor, values=False, keys_only=False)
+            self._start()
+        if catches_up:
+            with suppress(BusKVError):
+                await self.sync()
+
     async def __aexit__(self, *_: object) -> None:
-        tasks, self._tasks = self._tasks, []
+        tasks, self._tasks = [task for task in self._tasks if task.get_loop() is asyncio.get_running_loop()], []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

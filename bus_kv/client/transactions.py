@@ -7,6 +7,7 @@ that it reads. The commit sends both, and is refused if one of these keys has ch
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -94,7 +95,7 @@ class Transaction:
         self._newest: dict[tuple[str, bytes], int] = {}
         """The index of the last operation on each key."""
         self._required: dict[Lock, Body] = {}
-        self._request_id = ""
+        self._request_id, self._pid = "", os.getpid()
         self.is_over = self.may_be_committed = False
 
     async def __aenter__(self) -> Self:
@@ -193,6 +194,8 @@ class Transaction:
 
     async def commit(self, *, timeout_s: float | None = None) -> None:
         """Apply all writes atomically. Raises Conflict if none was applied, or OutcomeUnknown."""
+        if self._pid != os.getpid():
+            raise PreconditionFailed("the transaction has begun before a fork, so only the parent can commit it")
         is_retry, limit = self.may_be_committed and not self.is_over, self._limit(timeout_s)
         if not is_retry:
             self._check_open()

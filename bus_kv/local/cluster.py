@@ -30,6 +30,7 @@ from bus_kv.protocol.status import Health
 from bus_kv.runtime.background import Background, Blocking, blocking
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.extra import missing_extra
+from bus_kv.runtime.forks import after_fork, disown
 from bus_kv.runtime.memory import default_memory_mb
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import is_id
@@ -108,6 +109,7 @@ class LocalCluster:
         self._nats = {} if connection else {_NATS_NAME: NatsServer(self.folder / "nats", port=port, guard=self._guard)}
         """The NATS servers that this cluster runs, by their names in `pids`."""
         self._lock = -1
+        after_fork(self, lambda cluster: disown(cluster._lock))
         self._background: Background[LocalCluster]
 
     @property

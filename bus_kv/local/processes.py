@@ -15,6 +15,7 @@ from typing import Self
 
 import bus_kv
 from bus_kv.local import guard
+from bus_kv.runtime.forks import after_fork, disown
 
 _STOP_DEADLINE_S = 15.0
 """Shutdown timeout, longer than a node needs to finish its requests."""
@@ -46,6 +47,7 @@ class Guard:
         self._folders = [] if folder is None else [str(folder)]
         self._process: asyncio.subprocess.Process | None = None
         self._pipe = -1
+        after_fork(self, lambda guard: disown(guard._pipe))  # the guard waits until all copies are closed
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError, Future
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import wraps
-from inspect import iscoroutine, signature
+from inspect import iscoroutinefunction, signature
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from bus_kv.errors import ClientClosed, OutcomeUnknown
+from bus_kv.runtime.forks import after_fork, notice_fork
 
 Call = Callable[[], object]
 
@@ -26,7 +27,7 @@ Target = TypeVar("Target", covariant=True)
 ITEMS_MAX = 64
 """Items of an async iterator that are passed between threads at once. Each may be as large as a message."""
 _CLOSED = "the client is closed: open a new one"
-_FORKED = "the client belongs to the process that this one was forked from: open a new one"
+_FORKED = "this belongs to the process that this one was forked from: use it there"
 
 
 class NamedThread(threading.Thread):
@@ -46,58 +47,117 @@ class Background(Generic[T]):
     does not cancel a shutdown.
     """
 
-    def __init__(self, context: AbstractAsyncContextManager[T]) -> None:
-        self._context = context
-        self._entered, self._exited = Future[T](), Future[None]()
-        self._lock = threading.Lock()
-        self._pid = os.getpid()
+    def __init__(
+        self,
+        context: AbstractAsyncContextManager[T],
+        in_child: Callable[[], AbstractAsyncContextManager[T]] | None = None,
+    ) -> None:
+        """In a forked child, the first work enters the result of `in_child`. Entering it must not wait."""
+        self._context, self._in_child = context, in_child
         self._is_closed = False
-        self._thread = NamedThread(target=self._run, name="bus_kv", daemon=True)
-        self._loop: asyncio.AbstractEventLoop
+        self._reset()
+        after_fork(self, Background._reset)
+
+    def _reset(self) -> None:
+        self._entered, self._exited = Future[T](), Future[None]()
+        self._lock = threading.RLock()
+        """Reentrant, because a signal handler may close or call at any time."""
+        self._thread: NamedThread | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._main_task: asyncio.Task[Any] | None = None
+        self._early: list[Call] = []
+        """Work that has arrived before the loop runs."""
+
+    def _start(self, context: AbstractAsyncContextManager[T]) -> None:
+        self._thread = NamedThread(target=self._run, args=[context], name="bus_kv", daemon=True)
+        self._thread.start()
 
     def __enter__(self) -> T:
-        self._thread.start()
         try:
+            self._start(self._context)
             return self._entered.result()
         except BaseException:
             self._close()
             raise
 
     def __exit__(self, *_: object) -> None:
-        if self._pid == os.getpid():
-            self._close()
+        notice_fork()
+        self._close()
+        if self._thread is not None:
             self._exited.result()
 
-    def submit(self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
-        """Schedule a coroutine. Raises ClientClosed after the exit, or in a forked process."""
-        is_forked = self._pid != os.getpid()  # a fork lacks the thread, and the lock may be held
-        if not is_forked:
-            with self._lock:
-                if not self._is_closed:
-                    return asyncio.run_coroutine_threadsafe(work, self._loop)
-        work.close()
-        raise ClientClosed(_FORKED if is_forked else _CLOSED)
+    def _call_soon(self, call: Call) -> None:
+        notice_fork()
+        with self._lock:
+            if self._is_closed:
+                raise ClientClosed(_CLOSED)
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(call)
+                return
+            if self._in_child is None:
+                raise ClientClosed(_FORKED)
+            self._early.append(call)
+            if self._thread is None:
+                self._start(self._in_child())
 
-    def run(self, work: Coroutine[Any, Any, Result], calls: SimpleQueue[Call | None] | None = None) -> Result:
-        """Run a coroutine and return its result. Meanwhile, execute the functions that it puts into `calls`.
+    def submit(self, work: Callable[[], Awaitable[Result]]) -> Future[Result]:
+        """Schedule `await work()`. Raises ClientClosed after the exit."""
+        future = Future[Result]()
+
+        def start() -> None:
+            task = asyncio.create_task(_awaited(work))
+            task.add_done_callback(finish)
+            future.add_done_callback(lambda _: self._cancel([task]) if future.cancelled() else None)
+
+        def finish(task: asyncio.Task[Result]) -> None:
+            if task.cancelled():
+                future.cancel()
+            if not future.set_running_or_notify_cancel():
+                return
+            if (error := task.exception()) is not None:
+                future.set_exception(error)
+            else:
+                future.set_result(task.result())
+
+        self._call_soon(start)
+        return future
+
+    def run(self, work: Callable[[], Awaitable[Result]], calls: SimpleQueue[Call | None] | None = None) -> Result:
+        """Return the result of `await work()`. Meanwhile, execute the functions that it puts into `calls`.
 
         Raises RuntimeError in a future's callback, where the loop's thread would wait for itself.
         """
         if threading.current_thread() is self._thread:
-            work.close()
             raise RuntimeError("a callback must not wait for this client: use get_async, put_async")
-        future = self.submit(work)
+        queue, pid = calls or SimpleQueue(), os.getpid()
+        tasks: list[asyncio.Task[Result]] = []
+
+        def start() -> None:
+            tasks.append(asyncio.create_task(_awaited(work)))
+            tasks[0].add_done_callback(finish)
+
+        def finish(task: asyncio.Task[Result]) -> None:
+            if not task.cancelled():
+                task.exception()  # mark as retrieved: the caller may have left
+            queue.put(None)
+
         try:
-            if calls is not None:
-                future.add_done_callback(lambda _: calls.put(None))
-                for call in iter(calls.get, None):
-                    call()
-            return future.result()
-        except CancelledError:
-            raise OutcomeUnknown("the client was closed during the call", retriable=False) from None
-        finally:
-            future.cancel()
+            self._call_soon(start)
+            for call in iter(queue.get, None):
+                call()
+                if os.getpid() != pid:
+                    raise ClientClosed(_FORKED)
+        except BaseException:
+            self._cancel(tasks)
+            raise
+        if tasks[0].cancelled():
+            raise OutcomeUnknown("the client was closed during the call", retriable=False)
+        return tasks[0].result()
+
+    def _cancel(self, tasks: list[asyncio.Task[Result]]) -> None:
+        with suppress(ClientClosed):
+            if not self._is_closed:
+                self._call_soon(lambda: [task.cancel() for task in tasks if task.get_loop() is self._loop])
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
         """Yield the items of an async iterator, fetching several at a time."""
@@ -110,37 +170,44 @@ class Background(Generic[T]):
                     break
             return taken
 
-        while taken := self.run(take()):
+        while taken := self.run(take):
             yield from taken
 
     def _close(self) -> None:
         """Refuse new work and start the shutdown. Cancel only once: a second cancellation would interrupt it."""
         with self._lock:
             if self._main_task is not None and not self._is_closed:
-                self._loop.call_soon_threadsafe(self._main_task.cancel)
+                self._main_task.get_loop().call_soon_threadsafe(self._main_task.cancel)
             self._is_closed = True
 
-    def _run(self) -> None:
+    def _run(self, context: AbstractAsyncContextManager[T]) -> None:
         try:
-            asyncio.run(self._main())
+            asyncio.run(self._main(context))
         except BaseException as error:
             (self._exited if self._entered.done() else self._entered).set_exception(error)
         else:
             self._exited.set_result(None)
 
-    async def _main(self) -> None:
+    async def _main(self, context: AbstractAsyncContextManager[T]) -> None:
         with self._lock:
+            self._loop, self._main_task = asyncio.get_running_loop(), asyncio.current_task()
+            for call in self._early:
+                self._loop.call_soon(call)
             if self._is_closed:
                 return
-            self._loop, self._main_task = asyncio.get_running_loop(), asyncio.current_task()
         try:
-            async with self._context as value:
+            async with context as value:
                 self._entered.set_result(value)
                 with suppress(asyncio.CancelledError):
                     await self._loop.create_future()
         finally:
-            with self._lock:
-                self._is_closed = True
+            if not self._is_closed:  # a signal handler that closes may hold the lock
+                with self._lock:
+                    self._is_closed = True
+
+
+async def _awaited(work: Callable[[], Awaitable[Result]]) -> Result:
+    return await work()
 
 
 def in_waiting_thread(
@@ -149,17 +216,23 @@ def in_waiting_thread(
     """Return an async version of a function. It runs in the thread that has passed `calls` to `Background.run`."""
 
     async def call_there(argument: object) -> Result:
-        result = Future[Result]()
+        loop = asyncio.get_running_loop()
+        result: asyncio.Future[Result] = loop.create_future()
+
+        def report(setter: Callable[[Any], None], outcome: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(lambda: None if result.done() else setter(outcome))
 
         def call() -> None:
-            if result.set_running_or_notify_cancel():
-                try:
-                    result.set_result(function(argument))
-                except Exception as error:
-                    result.set_exception(error)
+            try:
+                report(result.set_result, function(argument))
+            except StopIteration:  # a future refuses it, so it passes like Ctrl-C
+                raise
+            except Exception as error:
+                report(result.set_exception, error)
 
         calls.put(call)
-        return await asyncio.wrap_future(result)
+        return await result
 
     return call_there
 
@@ -171,8 +244,9 @@ class Blocking(Generic[Target]):
         self._target, self._background = target, background
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        result = method(self._target, *arguments, **options)
-        return self._background.run(result) if iscoroutine(result) else result
+        if iscoroutinefunction(method):
+            return self._background.run(lambda: method(self._target, *arguments, **options))
+        return method(self._target, *arguments, **options)
 
 
 @overload

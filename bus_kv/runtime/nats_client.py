@@ -21,6 +21,7 @@ from nats.errors import SecureConnWantedError, StaleConnectionError
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.runtime.clock import uptime_ns
+from bus_kv.runtime.forks import after_fork, disown
 from bus_kv.runtime.silence import Address, SilenceWatch
 
 log = logging.getLogger("bus_kv.bus")
@@ -33,7 +34,7 @@ LARGE_READ_BYTES = 64 << 10
 
 
 class NatsClient(Client):
-    """The nats-py client with seven changes.
+    """The nats-py client with eight changes.
 
     - Its owner reads and writes the socket: see `take_over` and `write`.
     - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
@@ -42,6 +43,7 @@ class NatsClient(Client):
     - It tries again after a broken TLS handshake, and closes a TLS connection without a warning from asyncio.
     - It adopts the max_payload of its account or user, which the server announces after the login.
     - It lets its owner keep the connection when the server refuses a subscription for its limit.
+    - A forked child cannot use its socket, and does not keep it open.
     """
 
     def __init__(self, wants_tls: bool = False, *, awaits_requests: bool = False) -> None:
@@ -61,6 +63,12 @@ class NatsClient(Client):
         self._next_address: Address | None = None
         self.read_ns = self.written_bytes = 0
         self.has_written = False
+        after_fork(self, NatsClient._disown)
+
+    def _disown(self) -> None:
+        with contextlib.suppress(OSError, AttributeError):  # it has no socket
+            if not self._writer.transport.is_closing():
+                disown(self._writer.get_extra_info("socket").fileno())
 
     # ---- connecting ----
 

@@ -150,8 +150,8 @@ def failure_of(call: Callable[[], object]) -> str:
         return type(error).__name__
 
 
-def test_blocking_calls_raise_in_callbacks_and_forked_processes(db: DistributedKVDB) -> None:
-    """A blocking call would hang there. In a callback it would also block all later calls."""
+def test_blocking_calls_raise_in_callbacks_and_work_in_forked_processes(db: DistributedKVDB) -> None:
+    """A blocking call would hang in a callback, and block all later calls."""
     failures: Queue[str] = Queue()
 
     def on_done(_: object) -> None:
@@ -166,9 +166,9 @@ def test_blocking_calls_raise_in_callbacks_and_forked_processes(db: DistributedK
     assert failures.get(timeout=DEADLINE_S) == "RuntimeError"
     context = get_context("fork")
     replies = context.Queue()
-    child = context.Process(target=lambda: replies.put([failure_of(lambda: db.get("k")), failure_of(db.close)]))
+    child = context.Process(target=lambda: replies.put([failure_of(lambda: db.get("k").found), failure_of(db.close)]))
     child.start()
-    assert replies.get(timeout=DEADLINE_S) == ["ClientClosed", "None"]
+    assert replies.get(timeout=DEADLINE_S) == ["False", "None"]
     child.join(DEADLINE_S)
     assert not db.get("k").found
 
@@ -286,3 +286,22 @@ def test_an_election_and_a_session(db: DistributedKVDB) -> None:
         election.resign()
         assert next(leaders) is None
     assert not db.get("up/me").found
+
+
+@pytest.mark.slow
+def test_a_child_shares_a_private_cluster_and_does_not_delay_its_end() -> None:
+    def work() -> None:
+        db.put("k", "child")
+        written.set()
+        closed.wait()
+
+    context = get_context("fork")
+    written, closed = context.Event(), context.Event()
+    with DistributedKVDB() as db:
+        db.initialize()
+        child = context.Process(target=work, daemon=True)
+        child.start()
+        assert written.wait(DEADLINE_S)
+        assert db.get("k").text == "child"
+    closed.set()
+    child.join(DEADLINE_S)

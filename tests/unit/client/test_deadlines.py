@@ -30,7 +30,7 @@ def bytes_sent(client: Client, duration_ms: int) -> bytes:
         client.now_ns += 10 * MILLISECOND_NS
         if client.session.next_deadline_ns() <= client.now_ns:
             client.session.on_deadline(client.now_ns)
-        sent += b"".join([effect.body for effect in client.session.take_ready(client.now_ns).effects])
+        sent += b"".join([getattr(effect, "body", b"") for effect in client.session.take_ready(client.now_ns).effects])
     return sent
 
 
