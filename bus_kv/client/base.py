@@ -301,9 +301,7 @@ class ClientBase(Administration):
         if self._closed == FORKED:
             return
         wait_s = min(self.timeout_s or CLOSE_S, CLOSE_S)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self.timeout_s):
-                await self.tenures.end()
+        await self.tenures.end(wait_s)
         if self._task is not None and not self._closed:
             self._on_closed()
             resolved = self._loop.create_future()

@@ -91,10 +91,10 @@ class Tenures:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def end(self) -> None:
+    async def end(self, wait_s: float) -> None:
         """End all before the client closes, and give them time to delete their keys."""
         if owners := [owner for tenure in [*self.open] if (owner := tenure._on_close())]:
-            await asyncio.wait(owners, timeout=RELEASE_S)
+            await asyncio.wait(owners, timeout=wait_s)
 
     def cancel(self) -> None:
         for task in self._tasks:

@@ -200,6 +200,8 @@ class Background(Generic[T]):
                 self._entered.set_result(value)
                 with suppress(asyncio.CancelledError):
                     await self._loop.create_future()
+                assert self._main_task is not None
+                self._main_task.uncancel()  # or a timeout in the exit raises CancelledError, before Python 3.11.3
         finally:
             if not self._is_closed:  # a signal handler that closes may hold the lock
                 with self._lock:

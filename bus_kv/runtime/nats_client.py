@@ -115,7 +115,11 @@ class NatsClient(Client):
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
         self._stop_watching()
-        await super()._close(status, do_cbs)
+        try:
+            await super()._close(status, do_cbs)
+        except asyncio.CancelledError:  # the server takes no more bytes, and the socket would stay open for them
+            self._abort()
+            raise
 
     async def _process_connect_init(self) -> None:
         self._abort()

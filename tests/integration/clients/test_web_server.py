@@ -101,6 +101,20 @@ async def test_a_call_ends_while_nats_takes_no_more_bytes(cluster: Cluster, link
         assert not (await db.put(key, "next", timeout_s=DEADLINE_S)).found
 
 
+@pytest.mark.slow
+async def test_the_blocking_client_closes_while_nats_takes_no_more_bytes(cluster: Cluster, link: Link) -> None:
+    def fill_and_close() -> None:
+        with db:
+            for _ in range(50):
+                with pytest.raises(ShardUnavailable):
+                    db.call("health", {"ballast": bytes(1_000_000)}, timeout_s=0.01)
+
+    db = bus_kv.DistributedKVDB()
+    await asyncio.to_thread(lambda: db.initialize(servers=link.url, root=cluster.root, timeout_s=DEADLINE_S))
+    link.cut()
+    await asyncio.to_thread(fill_and_close)
+
+
 async def test_wrong_timeouts_are_refused(cluster: Cluster) -> None:
     wrong: Any = {"client_timeout_s": 0.5}
     with pytest.raises(TypeError, match="timeout_s="):
