@@ -107,6 +107,7 @@ class HandleBase(Generic[V, W]):
 
         `function` may be async. It runs again if the key has changed meanwhile, so it should have no side effects.
         If it raises, nothing is written. Without `ttl_ms`, the key keeps the expiry time that it had when it was read.
+        Stored fields that the type lacks are kept, unless the function removes the object that has them.
 
         Raises Conflict after `timeout_s` seconds of retries. After OutcomeUnknown the update may have been applied.
         """
@@ -115,8 +116,9 @@ class HandleBase(Generic[V, W]):
             # The tasks of one client take turns, because only one of their concurrent attempts could succeed.
             async with self._db.key_locks.hold([(self.name, name)], backoff.left_s):
                 (entry,) = await self._db.get_many([name], consistency="quorum", keyspace=self.name)
-                result = function(self._type.entry(entry).value)
-                stored = self._type.encode(name, await result if isawaitable(result) else result)
+                value, merge = self._type.decode_for_update(name, entry.value)
+                result = function(value)
+                stored = self._type.encode(name, await result if isawaitable(result) else result, merge)
                 options = PutOptions(if_version=entry.version, ttl_ms=ttl_ms)
                 options["expires_at"] = entry.expires_at if ttl_ms is None else None
                 try:

@@ -7,12 +7,14 @@ entries go on, and the entry's version is there to replace the value.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Generic, Protocol, Self, TypeVar, runtime_checkable
 
 import msgspec
 from msgspec import inspect, json
 
 from bus_kv.client.arguments import Text, as_bytes
+from bus_kv.client.lossless import DataLoss, Merge, check_equal
 from bus_kv.client.results import Entry, PastVersion
 from bus_kv.client.watch import Change
 from bus_kv.errors import ValueMismatch
@@ -44,18 +46,35 @@ class ValueType(Generic[V]):
         elif self._is_json:
             self._parse = json.Decoder(kind, dec_hook=_read_model).decode
 
-    def encode(self, key: Text, value: object) -> bytes:
-        """Return the bytes to store. Raises ValueMismatch unless a reader of this type can decode them."""
+    def encode(self, key: Text, value: object, merge: Merge | None = None) -> bytes:
+        """Return the bytes to store. Raises ValueMismatch unless this type decodes them to an equal value."""
         if not self._is_json:
             return as_bytes(value, "a value")
         try:
             stored = _encode(value)
-        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
+            if merge is not None:
+                stored = merge.apply(value, stored, lambda merged: self._reads_back(value, merged))
+            check_equal(value, self._parse(stored))
+        except Exception as error:  # the type's own serializers and validators may raise anything
             raise self._mismatch(as_bytes(key), error) from error
-        read = self.decode(as_bytes(key), stored)  # a dataclass does not check its fields
-        if isinstance(read, str) and isinstance(value, bytes | bytearray | memoryview):
-            raise self._mismatch(as_bytes(key), TypeError("bytes would be read back as base64 text: decode them"))
         return stored
+
+    def _reads_back(self, value: object, stored: bytes) -> bool:
+        with suppress(Exception):
+            check_equal(value, self._parse(stored))
+            return True
+        return False
+
+    def decode_for_update(self, key: bytes, stored: bytes | None) -> tuple[V | None, Merge | None]:
+        """Return the value, and what `encode` needs to keep the fields that this type lacks. Raises ValueMismatch."""
+        if stored is None:
+            return None, None
+        try:
+            value = self._parse(stored)
+            written = _encode(value) if self._is_json else stored
+            return value, None if written == stored else Merge(stored, value, written)
+        except Exception as error:
+            raise self._mismatch(key, error) from error
 
     def decode(self, key: bytes, stored: bytes) -> V:
         """Raises ValueMismatch."""
@@ -99,7 +118,7 @@ _encode = json.Encoder(enc_hook=_write_model, decimal_format="number").encode
 
 
 def _locate(error: BaseException) -> tuple[str, str]:
-    """Return the field that an error of msgspec or pydantic is about, such as `lines[0].price`, and the problem."""
+    """Return the field that an error is about, such as `lines[0].price`, and the problem."""
     problem, field = str(error), ""
     if isinstance(error, msgspec.ValidationError):
         if " - at `$" in problem:
@@ -107,10 +126,10 @@ def _locate(error: BaseException) -> tuple[str, str]:
         if problem.startswith(("Object missing required field `", "Object contains unknown field `")):
             field += "." + problem.split("`")[1]
         error = error.__cause__ or error
+    path: Sequence[int | str] = error.path if isinstance(error, DataLoss) else ()
     if callable(errors := getattr(error, "errors", None)):  # pydantic's own text would quote the value
-        path: Sequence[int | str] = errors()[0]["loc"]
-        field += "".join([f"[{step}]" if isinstance(step, int) else f".{step}" for step in path])
-        problem = errors()[0]["msg"]
+        path, problem = errors()[0]["loc"], errors()[0]["msg"]
+    field += "".join([f"[{step}]" if isinstance(step, int) else f".{step}" for step in path])
     return field.removeprefix("."), problem
 
 

@@ -8,6 +8,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import pydantic
 import pytest
 import pytest_asyncio
 
@@ -29,6 +30,10 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 class Order:
     item: str
     amount: int = 1
+
+
+class Account(pydantic.BaseModel):
+    limit: int = pydantic.Field(0, serialization_alias="creditLimit")
 
 
 TEA, RICE, BAD = Order("tea"), Order("rice", 2), '{"item":"tea","amount":"many"}'
@@ -138,7 +143,33 @@ async def test_a_value_that_does_not_fit_fails_only_its_own_read(db: Client, ord
     assert await orders.count() == 3
 
 
+async def test_every_write_refuses_a_value_that_would_come_back_different(db: Client, key: str) -> None:
+    accounts, account = db.keyspace("default", type=Account), Account(limit=500)
+
+    async def work(tx: HandleTransaction[Account]) -> None:
+        tx.put(key, account)
+
+    async with accounts.session(600_000) as session:
+        errors = await asyncio.gather(
+            accounts.put(key, account),
+            accounts.put_many({key: account}),
+            accounts.batch([{"op": "put", "key": key, "value": account}]),
+            accounts.update(key, lambda _: account),
+            accounts.run(work),
+            session.put(key, account),
+            return_exceptions=True,
+        )
+        assert [isinstance(error, ValueMismatch) and error.field for error in errors] == ["limit"] * 6
+        assert not await accounts.get(key)
+
+
 # ---- update ----
+
+
+async def test_an_update_keeps_the_fields_of_a_newer_program(db: Client, key: str) -> None:
+    await db.put(key, '{"item":"tea","amount":1,"gift":true}')
+    assert await db.keyspace("default", type=Order).update(key, lambda _: Order("tea", 2)) == Order("tea", 2)
+    assert (await db.get(key)).text == '{"item":"tea","amount":2,"gift":true}'
 
 
 async def test_no_update_of_several_clients_is_lost(shared: Cluster, db: Client, key: str) -> None:
@@ -302,6 +333,11 @@ async def test_the_blocking_client_has_the_same(shared: Cluster, orders: Keyspac
                 tx.put("o/c", RICE)
                 totals.within(tx).put("total", 10)
             assert totals.update("total", add) == 14
+            with pytest.raises(ValueMismatch, match="`limit`"):
+                db.keyspace(name, type=Account).put("account", Account(limit=500))
+            db.put("newer", '{"item":"tea","gift":true}', keyspace=name)
+            orders.update("newer", lambda _: RICE)
+            assert orders.get("newer").text == '{"item":"rice","amount":2,"gift":true}'
             assert orders.run(lambda tx: tx.get("o/c").value) == RICE
             for results in ([*orders.scan(prefix="o/")], [next(watch) for _ in range(3)]):
                 with pytest.raises(ValueMismatch):
