@@ -13,11 +13,11 @@ from bus_kv.client import queries
 from bus_kv.client.admin import Administration
 from bus_kv.client.arguments import Text, as_key, check_kind, check_scope, check_strategy, check_whole
 from bus_kv.client.calls import PendingCall
+from bus_kv.client.contention import KeyLocks
 from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.locks import Tenures
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
-from bus_kv.client.transactions import KeyLocks
 from bus_kv.errors import BusKVError, ClientClosed, Forbidden, MalformedRequest, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b

@@ -112,9 +112,9 @@ class HandleBase(Generic[V, W]):
         Raises Conflict after `timeout_s` seconds of retries. After OutcomeUnknown the update may have been applied.
         """
         name, backoff = as_key(key), Backoff(timeout_s)
-        while True:
-            # The tasks of one client take turns, because only one of their concurrent attempts could succeed.
-            async with self._db.key_locks.hold([(self.name, name)], backoff.left_s):
+        places = [(self.name, name)]
+        async with self._db.key_locks.hold(places, backoff.left_s) as turn:
+            while True:
                 (entry,) = await self._db.get_many([name], consistency="quorum", keyspace=self.name)
                 value, merge = self._type.decode_for_update(name, entry.value)
                 result = function(value)
@@ -124,11 +124,14 @@ class HandleBase(Generic[V, W]):
                 try:
                     with suppress(PreconditionFailed):
                         await self._db.put(name, stored, keyspace=self.name, **options)
+                        turn.note(places, is_lost=False)
                         return self._type.decode(name, stored)
                 except OutcomeUnknown as error:
                     raise error.advising("read the key to learn whether it was updated") from None
-            if not await backoff.wait():
-                raise Conflict(f"the key kept changing for {timeout_s:g} s; update it again")
+                turn.note(places, is_lost=True)
+                if not await backoff.wait():
+                    raise Conflict(f"the key kept changing for {timeout_s:g} s; update it again")
+                await turn.wait(places)
 
     def history(self, key: Text, *, limit: int | None = None) -> AsyncIterator[PastVersion[V]]:
         """Iterate over the retained writes of a key, as `Client.history` does."""

@@ -51,7 +51,7 @@ def _is_equal(value: Any, read: Any) -> bool:
     if isinstance(value, datetime) and isinstance(read, datetime) and value.tzinfo and read.tzinfo:
         return not value - read  # `==` is false in the hour in which the clocks change
     try:
-        return bool(value == read or (value != value and read != read))  # noqa: PLR0124  # NaN
+        return bool(value == read or (value != value and read != read))  # NaN
     except (ValueError, TypeError, ArithmeticError):  # an array compares item by item
         return False
 
@@ -60,7 +60,7 @@ def _fields(value: Any) -> dict[Step, Any] | None:
     """Return the parts that count for a value's equality, or None if it has no parts."""
     if isinstance(value, Mapping):
         return {**value}
-    if isinstance(value, list | tuple | deque) or getattr(value, "ndim", 0):
+    if isinstance(value, list | tuple | deque) or getattr(value, "ndim", None):
         return dict(enumerate(value))
     if isinstance(value, msgspec.Struct):
         return {name: getattr(value, name) for name in value.__struct_fields__}

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol, Self, TypeVar
-from weakref import WeakValueDictionary
 
 from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, as_many, check_scope, check_whole
+from bus_kv.client.contention import KeyLocks, Place, Turn
 from bus_kv.client.locks import Lock
 from bus_kv.client.queries import PIECE, TXN
 from bus_kv.client.results import Entry
@@ -77,11 +75,11 @@ class Transaction:
     A method's `keyspace` overrides that of the transaction. A finished transaction raises PreconditionFailed.
     """
 
-    def __init__(self, db: Database, keyspace: str) -> None:
-        self._db, self._keyspace = db, keyspace
-        self._read: dict[tuple[str, bytes], Entry] = {}
+    def __init__(self, db: Database, keyspace: str, turn: Turn | None = None) -> None:
+        self._db, self._keyspace, self._turn = db, keyspace, turn
+        self._read: dict[Place, Entry] = {}
         self._operations: list[Body] = []
-        self._newest: dict[tuple[str, bytes], int] = {}
+        self._newest: dict[Place, int] = {}
         """The index of the last operation on each key."""
         self._required: dict[Lock, Body] = {}
         self._request_id = ""
@@ -106,12 +104,14 @@ class Transaction:
         keyspace = keyspace or self._keyspace
         places = [(keyspace, as_key(key)) for key in as_many(keys)]
         if missing := [p[1] for p in dict.fromkeys(places) if p not in self._newest and p not in self._read]:
+            if self._turn is not None:
+                await self._turn.before_read(places)
             for entry in await self._db.get_many(missing, consistency="quorum", keyspace=keyspace):
                 # If another task has read a key meanwhile, keep that earlier result.
                 self._read.setdefault((keyspace, entry.key), entry)
         return [*map(self._entry_at, places)]
 
-    def _entry_at(self, place: tuple[str, bytes]) -> Entry:
+    def _entry_at(self, place: Place) -> Entry:
         if place not in self._newest:
             return self._read[place]
         own = self._operations[self._newest[place]]
@@ -171,9 +171,19 @@ class Transaction:
         self._operations[former] = operation
 
     @property
-    def places(self) -> set[tuple[str, bytes]]:
+    def places(self) -> set[Place]:
         """The (keyspace, key) pairs that were read or written."""
         return {*self._read, *self._newest}
+
+    @property
+    def _updated(self) -> set[Place]:
+        return self._read.keys() & self._newest.keys()
+
+    @property
+    def _may_never_commit(self) -> bool:
+        """Whether it has a condition that does not come from its reads, so that a retry may not help."""
+        versions = {entry.version for entry in self._read.values()}
+        return any("if_version" in own and own["if_version"] not in versions for own in self._operations)
 
     async def commit(self) -> None:
         """Apply all writes atomically. Raises Conflict if none was applied, or OutcomeUnknown."""
@@ -239,21 +249,25 @@ async def run_in_transaction(
     db: Database, work: Callable[[Transaction], Awaitable[Result]], keyspace: str, timeout_s: float
 ) -> Result:
     """Run `work` in a transaction. Retry after each Conflict until the timeout."""
-    contended: Collection[tuple[str, bytes]] = ()
     backoff = Backoff(timeout_s)
-    while True:
-        tx = Transaction(db, keyspace)
-        try:
-            if not contended:
-                return await _run_once(tx, work, backoff)
-            async with db.key_locks.hold(contended, backoff.left_s):
-                return await _run_once(tx, work, backoff)
-        except Conflict:
-            if tx.may_be_committed or not await backoff.wait():
-                raise
-        finally:
-            tx.rollback()
-        contended = tx.places
+    async with db.key_locks.hold((), backoff.left_s) as turn:
+        while True:
+            tx = Transaction(db, keyspace, turn)
+            try:
+                result = await _run_once(tx, work, backoff)
+            except Conflict:
+                if tx._may_never_commit:  # nobody should wait for it
+                    turn.release()
+                else:
+                    turn.note(tx._updated, is_lost=True)
+                if tx.may_be_committed or not await backoff.wait():
+                    raise
+            else:
+                turn.note(tx._updated, is_lost=False)
+                return result
+            finally:
+                tx.rollback()
+            await turn.wait(tx.places)
 
 
 async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: Backoff) -> Result:
@@ -302,7 +316,7 @@ class Backoff:
 
     def __init__(self, timeout_s: float) -> None:
         self._end_s = asyncio.get_running_loop().time() + timeout_s
-        self._pause_s = _PAUSE_S
+        self._pause_s, self._woke_s = _PAUSE_S, asyncio.get_running_loop().time()
 
     @property
     def left_s(self) -> float:
@@ -310,7 +324,10 @@ class Backoff:
 
     async def wait(self) -> bool:
         """Sleep before the next attempt. Return False if that would pass the deadline."""
-        pause_s = random.uniform(0, self._pause_s)
+        # The last attempt counts as a part of the pause, or slow attempts would get even fewer chances.
+        now_s = asyncio.get_running_loop().time()
+        self._woke_s = max(self._woke_s + random.uniform(0, self._pause_s), now_s)
+        pause_s = self._woke_s - now_s
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
         if pause_s > self.left_s:
             return False
@@ -354,44 +371,3 @@ def _pieces(
             pieces[-1][name].append(item)
             room, count = room - size, count + 1
     return pieces
-
-
-# ---- contention within one client ----
-
-KEYS_MAX = 100
-"""A transaction with more keys takes no locks."""
-LOCK_TIMEOUT_S = 5.0
-"""Longest wait for locks, because their holder may hang before its commit."""
-
-_locked: ContextVar[frozenset[tuple[str, bytes]]] = ContextVar("own", default=frozenset())
-"""Keys locked by the current task. A nested transaction does not wait for these."""
-
-
-class KeyLocks:
-    """Client-local locks that serialize the retries of transactions on the same keys.
-
-    The first attempt takes no locks. They only reduce conflicts; correctness does not depend on them.
-    """
-
-    def __init__(self) -> None:
-        self._locks: WeakValueDictionary[tuple[str, bytes], asyncio.Lock] = WeakValueDictionary()
-
-    @asynccontextmanager
-    async def hold(
-        self, places: Collection[tuple[str, bytes]], timeout_s: float = LOCK_TIMEOUT_S
-    ) -> AsyncIterator[None]:
-        """Lock these keys while the block runs. After the timeout, run it without the missing locks."""
-        own = _locked.get()
-        wanted = {*places} - own if len(places) <= KEYS_MAX else set()
-        # A fixed order prevents deadlocks.
-        locks = [self._locks.setdefault(ref, asyncio.Lock()) for ref in sorted(wanted)]
-        async with AsyncExitStack() as held:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(timeout_s, LOCK_TIMEOUT_S)):
-                    for lock in locks:
-                        await held.enter_async_context(lock)
-            before = _locked.set(own | wanted)
-            try:
-                yield
-            finally:
-                _locked.reset(before)

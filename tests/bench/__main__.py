@@ -36,6 +36,7 @@ from tests.bench.compression import measure_compression
 from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
+from tests.bench.hot_key import measure_hot_key
 from tests.bench.machines import measure_machines
 from tests.bench.move import measure_copy, measure_moves
 from tests.bench.regions import measure_regions
@@ -60,6 +61,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "idle": (comparisons.measure_idle, _PUT),
     "doubled": (comparisons.measure_doubled, _PUT_GET),
     "transactions": (comparisons.measure_transactions, _PUT),
+    "hot-key": (measure_hot_key, _PUT),
     "watchers": (measure_watchers, _PUT),
     "sessions": (measure_sessions, _PUT),
     "move": (measure_moves, _PUT),
@@ -113,6 +115,7 @@ async def experiment(
       node, and the time from kill -9 of the primary until every shard has accepted a write.
     - doubled: twice the nodes in two groups, and one group.
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
+    - hot-key: processes and tasks add to one key by `update` or `run`. It counts their attempts and failures.
     - watchers (Linux): puts with and without --watchers watchers.
     - sessions (Linux): the cores that each process uses for --keys keys, in sessions of 50 with a TTL of 10 s.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.

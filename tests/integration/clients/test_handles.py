@@ -179,6 +179,25 @@ async def test_no_update_of_several_clients_is_lost(shared: Cluster, db: Client,
     assert sorted(values) == [*range(1, 31)]
 
 
+@pytest.mark.slow
+async def test_sixteen_clients_need_few_attempts_on_one_key(shared: Cluster, db: Client, key: str) -> None:
+    attempts = 0
+
+    def add_one(count: int | None) -> int:
+        nonlocal attempts
+        attempts += 1
+        return (count or 0) + 1
+
+    async def add() -> None:
+        async with shared.client() as client:
+            for _ in range(25):
+                await client.keyspace("default", type=int).update(key, add_one, timeout_s=DEADLINE_S)
+
+    await asyncio.gather(*[add() for _ in range(16)])
+    assert (await db.get(key)).text == "400"
+    assert attempts <= 3 * 400
+
+
 async def test_an_update_runs_again_after_a_change_and_keeps_the_expiry(orders: KeyspaceHandle[Order]) -> None:
     seen: list[Order | None] = []
 

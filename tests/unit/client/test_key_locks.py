@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from bus_kv.client import transactions
-from bus_kv.client.transactions import KEYS_MAX, KeyLocks
+from bus_kv.client import contention
+from bus_kv.client.contention import KEYS_MAX, KeyLocks
 from tests.support.command import DEADLINE_S
 
 A, B, C = [("default", key) for key in (b"a", b"b", b"c")]
@@ -17,7 +17,7 @@ LONG_S = 10 * DEADLINE_S
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wait for a lock outlasts the test's deadline, unless the test shortens it."""
-    monkeypatch.setattr(transactions, "LOCK_TIMEOUT_S", LONG_S)
+    monkeypatch.setattr(contention, "LOCK_TIMEOUT_S", LONG_S)
 
 
 async def test_transactions_that_share_a_key_are_serialized() -> None:
@@ -37,7 +37,7 @@ async def test_transactions_that_share_a_key_are_serialized() -> None:
 
 
 async def test_the_wait_for_a_lock_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "LOCK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(contention, "LOCK_TIMEOUT_S", 0.01)
     locks = KeyLocks()
     async with locks.hold([A]), locks.hold([A, B]), locks.hold([B]):
         pass

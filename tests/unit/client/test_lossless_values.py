@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any, TypedDict, cast
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -14,13 +14,13 @@ import pytest
 from pydantic import AliasChoices, AliasGenerator, AliasPath, Field, SecretStr
 
 from bus_kv import Entry, KeyspaceHandle, ValueMismatch
-from bus_kv.client.transactions import KeyLocks
+from bus_kv.client.contention import KeyLocks
 from bus_kv.client.values import ValueType
 
 
 def model(kind: Any, default: Any = ..., **config: Any) -> Any:
     """Return a model with the field `x` of this type, and an ordinary field `n`."""
-    return pydantic.create_model("M", x=(kind, default), n=(int, 0), __config__=pydantic.ConfigDict(**config))
+    return pydantic.create_model("M", x=(kind, default), n=(int, 0), __config__=cast("Any", config))
 
 
 @dataclass
@@ -235,7 +235,9 @@ async def test_unknown_fields_follow_an_object_to_another_place() -> None:
     assert stored == '{"done":[{"sku":"b","n":2,"new":"B"}]}'
 
 
-@pytest.mark.parametrize("kind", [set[Tag], Annotated[list[Tag], pydantic.AfterValidator(lambda x: sorted(x, key=str))]])
+@pytest.mark.parametrize(
+    "kind", [set[Tag], Annotated[list[Tag], pydantic.AfterValidator(lambda x: sorted(x, key=str))]]
+)
 async def test_unknown_fields_stay_with_their_items_if_the_type_reorders_them(kind: Any) -> None:
     tags = [{"id": i, "new": i} for i in range(9, 0, -1)]
     stored = await updated(model(kind), msgspec.json.encode({"x": tags}).decode(), lambda old: changed(old, n=2))

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from bus_kv.client.contention import KeyLocks
 from bus_kv.client.results import Entry
-from bus_kv.client.transactions import KeyLocks, Transaction, run_in_transaction
+from bus_kv.client.transactions import Transaction, run_in_transaction
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, PreconditionFailed
 from bus_kv.protocol.batch import Sizes
 

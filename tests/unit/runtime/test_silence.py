@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from bus_kv.knobs import SECOND_NS
 from bus_kv.runtime import silence
 from bus_kv.runtime.silence import Address, SilenceWatch
+from tests.support.virtual_loop import VirtualLoop
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,22 +18,6 @@ if TYPE_CHECKING:
 
 OTHER = ("other", 4222)
 FAULT_S, END_S = 10.0, 60.0
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """Jumps to its next timer instead of waiting."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.now_s = 0.0
-        self._selector.select = self._jump  # type: ignore[attr-defined]
-
-    def _jump(self, timeout_s: float) -> list[object]:
-        self.now_s += timeout_s + 1e-6
-        return []
-
-    def time(self) -> float:
-        return self.now_s
 
 
 @dataclass
