@@ -23,12 +23,12 @@ from bus_kv.client.arguments import (
     with_bytes,
 )
 from bus_kv.client.calls import PendingCall
+from bus_kv.client.contention import KeyLocks
 from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.locks import Tenures
 from bus_kv.client.queries import TimeLimit
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
-from bus_kv.client.transactions import KeyLocks
 from bus_kv.errors import BusKVError, ClientClosed, Forbidden, MalformedRequest, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b

@@ -111,28 +111,33 @@ class HandleBase(Generic[V, W]):
 
         `function` may be async. It runs again if the key has changed meanwhile, so it should have no side effects.
         If it raises, nothing is written. Without `ttl_ms`, the key keeps the expiry time that it had when it was read.
+        Stored fields that the type lacks are kept, unless the function removes the object that has them.
 
         Raises Conflict after `timeout_s` seconds of retries. After OutcomeUnknown the update may have been applied.
         """
         name, backoff = as_key(key), Backoff(timeout_s, self._db.timeout_s)
-        while True:
-            # The tasks of one client take turns, because only one of their concurrent attempts could succeed.
-            async with self._db.key_locks.hold([(self.name, name)], backoff.left_s):
+        places = [(self.name, name)]
+        async with self._db.key_locks.hold(places, backoff.left_s) as turn:
+            while True:
                 (entry,) = await self._db.get_many(
                     [name], consistency="quorum", keyspace=self.name, timeout_s=backoff.request_s()
                 )
-                result = function(self._type.entry(entry).value)
-                stored = self._type.encode(name, await result if isawaitable(result) else result)
+                value, merge = self._type.decode_for_update(name, entry.value)
+                result = function(value)
+                stored = self._type.encode(name, await result if isawaitable(result) else result, merge)
                 options = PutOptions(if_version=entry.version, ttl_ms=ttl_ms, timeout_s=backoff.request_s())
                 options["expires_at"] = entry.expires_at if ttl_ms is None else None
                 try:
                     with suppress(PreconditionFailed):
                         await self._db.put(name, stored, keyspace=self.name, **options)
+                        turn.note(places, is_lost=False)
                         return self._type.decode(name, stored)
                 except OutcomeUnknown as error:
                     raise error.advising("read the key to learn whether it was updated") from None
-            if not await backoff.wait():
-                raise Conflict(f"the key kept changing for {backoff.timeout_s:g} s; update it again")
+                turn.note(places, is_lost=True)
+                if not await backoff.wait():
+                    raise Conflict(f"the key kept changing for {backoff.timeout_s:g} s; update it again")
+                await turn.wait(places)
 
     def history(
         self, key: Text, *, limit: int | None = None, timeout_s: float | None = None
