@@ -417,7 +417,7 @@ async def test_a_result_that_is_lost_with_its_node_is_computed_again(
         assert (await cluster.bus.final("sql", cursor=cursors[-1])).code is None
         restarts = ["n1"]
 
-        async def restarting(verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+        async def restarting(verb: str, fields: dict[str, Any], **_: object) -> dict[str, Any]:
             if "cursor" in fields and restarts:
                 cluster.restart(restarts.pop())
                 await cluster.wait_healthy()
