@@ -11,6 +11,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import ABORT, CHECK, DECIDE, GET, TXN_STEP, Batch, Traces, decode_batch, digests
 from bus_kv.protocol.codec import (
     Count,
+    Difference,
     Id,
     RequestNumber,
     TimeMs,
@@ -28,6 +29,8 @@ TxnId: TypeAlias = tuple[str, RequestNumber]
 """The request_id: (client, number)."""
 QualifiedKey: TypeAlias = tuple[Id, bytes]
 """(keyspace, key)."""
+Growth: TypeAlias = Mapping[bytes, int]
+"""The bytes that operations add to each keyspace, by its prefix. They are negative if it shrinks."""
 
 NONE_LEFT = b"0"
 """The value that SETTLE returns when the group has no further hold of the attempt."""
@@ -92,8 +95,21 @@ class Step(NamedTuple):
         """Return the `traces` of a batch with `count` operations."""
         return [(0, count, self.trace)] if self.trace else []
 
-    def encode(self) -> bytes:
-        return encode_cbor({"order": [*self]})
+    def encode(self, growth: Growth | None = None) -> bytes:
+        """From format 3 on, a HOLD with a `growth` asks for that of its operations, and a COMMITTED has their sum."""
+        more = {} if growth is None else {"growth": [*growth.items()]}
+        return encode_cbor({"order": [*self], **more})
+
+
+def encode_growth(growth: Growth) -> bytes:
+    """Return the value of a vote."""
+    return encode_cbor({"growth": [*growth.items()]})
+
+
+def growth_in(value: bytes | None) -> Growth | None:
+    """Return the growth in a step or a vote, if it has one. Raises MalformedRequest."""
+    pairs = decode_cbor(value).get("growth") if value else None
+    return None if pairs is None else dict(shaped(pairs, list[tuple[bytes, Difference]]))
 
 
 def step_of(batch: Batch, i: int) -> Step:
@@ -115,6 +131,7 @@ def check_steps(batch: Batch) -> None:
         if kind == TXN_STEP and (i == 0 or value is not None):
             held = {*batch.kinds[i + 1 :]}
             step = step_of(batch, i)
+            growth_in(value)
             if step.kind in (HOLD, COMMITTED) and not step.groups:
                 raise MalformedRequest("a hold or a decision must name its groups")
             if step.kind == HOLD and (not held or held & {DECIDE, ABORT, TXN_STEP}):

@@ -43,6 +43,7 @@ type KeyValue struct {
 
 // Connect returns a client that uses nc. It fails unless the keyspace can be read.
 func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
+	config.Keyspace = cmp.Or(config.Keyspace, "default")
 	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[bool]*message{}}
 	if config.Name != "" {
 		if !regexp.MustCompile(`^[\w.-]{1,31}$`).MatchString(config.Name) {
@@ -132,6 +133,9 @@ func KeyTTL(ttl time.Duration) Option { return Option{"ttl_ms": ttl.Milliseconds
 
 // LastRevision makes a write fail unless the key is at this revision.
 func LastRevision(revision Revision) Option { return versionField("if_version", revision) }
+
+// InKeyspace applies an operation of Txn to another keyspace. The user needs the rights of all keyspaces.
+func InKeyspace(name string) Option { return Option{"keyspace": name} }
 
 // Prefix, Start, End and Reverse apply to Keys and Scan. A range includes start and excludes end.
 func Prefix(prefix string) Option { return field("prefix", prefix) }
@@ -279,10 +283,28 @@ func (kv *KeyValue) Batch(ctx context.Context, ops ...Op) []*Entry {
 func (kv *KeyValue) Txn(ctx context.Context, reads map[string]Revision, ops ...Op) ([]*Entry, error) {
 	checks := []Option{}
 	for key, revision := range reads {
-		checks = append(checks, merge(field("key", key), versionField("version", revision)))
+		check := versionField("version", revision)
+		if rest, ok := strings.CutPrefix(key, qualified); ok {
+			check["keyspace"], key, _ = strings.Cut(rest, "/")
+		}
+		checks = append(checks, merge(field("key", key), check))
 	}
-	r := kv.call(ctx, "txn", Option{"reads": checks}, ops...)[0]
+	body := Option{"reads": checks}
+	if slices.ContainsFunc(checks, kv.isForeign) || slices.ContainsFunc(ops, func(op Op) bool { return kv.isForeign(op.Option) }) {
+		body["keyspace"] = kv.config.Keyspace
+	}
+	r := kv.call(ctx, "txn", body, ops...)[0]
 	return entries(r.Results), r.err()
+}
+
+// qualified begins a key in the reads of Txn that continues with "<keyspace>/<key>". It is random, so no real key does.
+var qualified = rand.Text()
+
+func (kv *KeyValue) isForeign(fields Option) bool { return kv.keyspaceOf(fields) != kv.config.Keyspace }
+
+func (kv *KeyValue) keyspaceOf(fields Option) string {
+	name, _ := fields["keyspace"].(string)
+	return cmp.Or(name, kv.config.Keyspace)
 }
 
 // KeyWatcher delivers the changes of a Watch. Updates is closed after Stop or a failure, and Err
@@ -404,7 +426,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 			maps.Copy(encoded[len(encoded)-1], field("value", string(op.Value)))
 		}
 		if op.Verb != "get" {
-			written = append(written, op.Key)
+			written = append(written, kv.keyspaceOf(op.Option)+" "+op.Key)
 		}
 		bytes += int64(400 + len(op.Key) + len(op.Value))
 		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.changesKey() { // J6
@@ -452,8 +474,11 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 	for i, op := range ops { // J6
 		if op.changesKey() && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
 			cancels := []Option{merge(field("key", op.Key), Option{"index": first + i})}
-			if verb == "txn" { // its lowest key decides it
-				cancels[0] = field("key", slices.Min(written))
+			if verb == "txn" { // the lowest key in its first keyspace decides it
+				keyspace, home, _ := strings.Cut(slices.Min(written), " ")
+				if cancels[0] = field("key", home); keyspace != kv.config.Keyspace {
+					cancels[0]["keyspace"] = keyspace
+				}
 			}
 			cancels[0]["request_id"] = m.id
 			kv.mu.Lock()
@@ -538,8 +563,10 @@ func (kv *KeyValue) whole(m *message, body Option, timeout time.Duration) *reply
 
 // attempt sends a message once (J2). It turns the errors of NATS into failures.
 func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *reply {
-	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + cmp.Or(kv.config.Keyspace, "default")
-	if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
+	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + kv.config.Keyspace
+	if body["keyspace"] != nil && (m.verb == "txn" || m.verb == "cancel") {
+		subject = strings.TrimSuffix(subject, "."+kv.config.Keyspace) // it would admit no other keyspace
+	} else if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
 		subject += ".read" // a read-only user may use only this subject
 	} else if m.verb == "scan" || m.verb == "history" || m.verb == "changes" {
 		timeout += 2 * time.Second

@@ -61,11 +61,11 @@ func (l *Lock) Context() context.Context { return l.keeper.ctx }
 func (l *Lock) Err() error { return l.keeper.err() }
 
 // Require returns the reads, which may be nil, and one more. With these, Txn commits only while the
-// lock is held.
+// lock is held. The lock may be in another keyspace of the cluster.
 func (l *Lock) Require(reads map[string]Revision) map[string]Revision {
 	all := map[string]Revision{}
 	maps.Copy(all, reads)
-	all[l.keeper.key] = l.keeper.revision
+	all[qualified+l.keeper.kv.config.Keyspace+"/"+l.keeper.key] = l.keeper.revision
 	return all
 }
 

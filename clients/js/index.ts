@@ -30,6 +30,8 @@ export type Op = WriteOptions & { key: Payload } & (
     | { op: "put"; value: Payload }
     | { op: "incr"; by?: number | bigint }
   );
+type InKeyspace = { keyspace?: string };
+export type Read = InKeyspace & { key: Payload; revision: Revision | null };
 /** The result of an operation in a batch or transaction. A write has `found` if the key existed. */
 export type Result = Partial<KvEntry> & { found: boolean; error?: KvError };
 /** The range includes `start` and excludes `end`. */
@@ -191,7 +193,7 @@ export class KV {
   async lock(name: string, opts: LockOptions = {}): Promise<Lock> {
     const send = async (verb: string, body: Fields, ops: Op[], call: CallOptions) =>
       checked(await this.#call(verb, { ...body, consistency: "quorum" }, ops, call));
-    return new Contender(send, name, opts).acquire();
+    return new Contender(send, this.keyspace, name, opts).acquire();
   }
 
   /** Iterates over keys in order. The filter is one key, or a prefix followed by ">". */
@@ -240,10 +242,17 @@ export class KV {
    * Applies all operations if every key in `reads` is still at its revision; null means absent.
    * Otherwise it applies none and fails with CONFLICT. After a retry, a result that is no longer
    * stored has an `error`, although the transaction has committed.
+   *
+   * A read or an operation may name another `keyspace`, as a lock does. The user then needs the
+   * rights of all keyspaces.
    */
-  async txn(reads: { key: Payload; revision: Revision | null }[], ops: Op[], opts?: CallOptions) {
-    const checks = reads.map((r) => ({ key: bytesOf(r.key), version: versionOf(r.revision) }));
-    const reply = checked(await this.#call("txn", { reads: checks }, ops, opts));
+  async txn(reads: Read[], ops: (Op & InKeyspace)[], opts?: CallOptions) {
+    const checks = reads.map(({ keyspace, key, revision }) => {
+      return { keyspace, key: bytesOf(key), version: versionOf(revision) };
+    });
+    const spans = [...reads, ...ops].some(({ keyspace }) => keyspace && keyspace !== this.keyspace);
+    const body = { reads: checks, keyspace: spans ? this.keyspace : undefined };
+    const reply = checked(await this.#call("txn", body, ops, opts));
     return (reply.results as Fields[]).map(resultOf);
   }
 
@@ -321,7 +330,7 @@ export class KV {
     const deadline = performance.now() + timeout;
     const encoded = ops.map(encode);
     const bytes = encoded.reduce((sum, op) => sum + op.key.length + (op.value?.length ?? 0), 400);
-    const written = encoded.filter(({ op }) => op !== "get").map(({ key }): Buffer => key);
+    const written = encoded.filter(({ op }) => op !== "get");
     const count = verb === "batch" ? ops.length : 1;
     const notSent = (why: string) => Array(count).fill(noReply(false, why));
     const changed = this.#abandoned.size ? encoded.filter(({ op }) => changesKey(op)) : [];
@@ -356,14 +365,21 @@ export class KV {
       if (op === "get" || result.code !== "OUTCOME_UNKNOWN") continue;
       result.request_id = message.id;
       if (!changesKey(op)) continue;
-      // The lowest key of a transaction decides it.
-      const [home, index] =
-        verb === "txn" ? [written.sort(Buffer.compare)[0], 0] : [key, first + i];
-      const cancel = { key: home, index, request_id: message.id };
+      const target = verb === "txn" ? this.#homeOf(written) : { key, index: first + i };
+      const cancel = { ...target, request_id: message.id };
       const name = key.toString("latin1");
       this.#abandoned.set(name, [...(this.#abandoned.get(name) ?? []), cancel]);
     }
     return results;
+  }
+
+  /** Returns the key that decides a transaction: the lowest one in its first keyspace. */
+  #homeOf(written: Fields[]): Fields {
+    const keyspaceOf = (op: Fields): string => op.keyspace ?? this.keyspace;
+    const [first] = written.map(keyspaceOf).sort();
+    const keys = written.filter((op) => keyspaceOf(op) === first).map((op) => op.key);
+    const [key] = keys.sort(Buffer.compare);
+    return first === this.keyspace ? { key } : { key, keyspace: first };
   }
 
   /** Returns the open message if the call may join it. Otherwise schedules a new one (J4). */
@@ -389,8 +405,13 @@ export class KV {
       [verb, body] = [ops[0].op, { ...body, ...ops[0], op: undefined }];
     } else if (ops.length > 0) [verb, body] = [verb || "batch", { ...body, ops }];
     const data = cbor.encode(body, CBOR);
+    // A subject with a keyspace admits no other. A read-only user may send a batch only to `.read`.
+    const onlyReads = !isWrite && (verb === "batch" || verb === "txn");
+    const scope = body.keyspace ? "" : `.${this.keyspace}${onlyReads ? ".read" : ""}`;
+    const subject = `${this.options.root ?? "bkv"}.${verb}${scope}`;
     for (let tries = 0, inDoubt = false; waiters.some((w) => !w.isDone); tries++) {
-      const attempt = (data: Uint8Array) => this.#attempt(verb, data, isWrite, tries ? 2000 : 1000);
+      const attempt = (data: Uint8Array) =>
+        this.#attempt(verb, subject, data, isWrite, tries ? 2000 : 1000);
       const reply = await whole(await attempt(data), attempt);
       const results: Fields[] = (verb === "batch" && reply.results) || waiters.map(() => reply);
       const pause = Math.min(25 * 2 ** tries, 500);
@@ -410,13 +431,11 @@ export class KV {
   /** Sends a message once (J2). Turns the errors of NATS into failures. */
   async #attempt(
     verb: string,
+    subject: string,
     data: Uint8Array,
     isWrite: boolean,
     timeout: number,
   ): Promise<Fields> {
-    let subject = `${this.options.root ?? "bkv"}.${verb}.${this.keyspace}`;
-    // A read-only user may send a batch only to this subject.
-    if (!isWrite && (verb === "batch" || verb === "txn")) subject += ".read";
     if (["scan", "history", "changes"].includes(verb)) timeout += 2000;
     if (verb === "txn" && data.length > 4096) timeout += 5000; // a repeat could abort it
     if (this.nc.isClosed()) return { code: "CLIENT_CLOSED", message: "the connection is closed" };
@@ -490,8 +509,9 @@ function textOf(key: Buffer): string {
 
 const bufferOf = (bytes: Uint8Array) => Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
 
-function encode(op: Op): Fields {
+function encode(op: Op & InKeyspace): Fields {
   const fields: Fields = { op: op.op, key: bytesOf(op.key) };
+  if (op.keyspace) fields.keyspace = op.keyspace;
   if (op.op === "put") fields.value = bytesOf(op.value);
   // `String` rounds the digits of a large number.
   if (op.op === "incr") fields.by = String(Number.isInteger(op.by) ? BigInt(op.by!) : (op.by ?? 1));

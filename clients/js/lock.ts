@@ -15,6 +15,7 @@ export type LockOptions = { ttl?: number; timeout?: number; signal?: AbortSignal
 export type Lock = {
   /** Greater than that of every earlier holder. */
   readonly token: number;
+  readonly keyspace: string;
   readonly key: string;
   readonly revision: Revision;
   /** Aborts with LOCK_LOST before the lock can expire, and when it is released. */
@@ -58,6 +59,7 @@ export class Contender {
 
   constructor(
     private send: Send,
+    private keyspace: string,
     private name: string,
     { ttl = 10_000, timeout = Infinity, signal }: LockOptions,
   ) {
@@ -199,7 +201,8 @@ export class Contender {
       await atMost(RELEASE_MS, this.#leave(revision));
     };
     const { signal } = keeper;
-    return { token, key, revision, signal, check, release, [Symbol.asyncDispose]: release };
+    const read = { keyspace: this.keyspace, key, revision };
+    return { ...read, token, signal, check, release, [Symbol.asyncDispose]: release };
   }
 
   async #dequeue(opts: CallOptions) {

@@ -66,8 +66,8 @@ ORPHAN_MS = 5000
 RETRY_NS = 50 * MILLISECOND_NS
 FORGET_NS, FORGET_COUNT_MAX = 20 * MILLISECOND_NS, 256
 """FORGET steps are collected for this long and sent in batches of up to this size."""
-STEP_BYTES, GROUP_BYTES = 1536, 80
-"""Upper bounds of an encoded step without its keys, and of each group that it names."""
+STEP_BYTES, GROUP_BYTES, GROWTH_BYTES = 1536, 80, 32
+"""Upper bounds of an encoded step without its keys, of each group that it names, and of a keyspace's growth."""
 SHARDS_MAX = 8
 """Maximum number of shards that a step names for the SQL views."""
 NO_KEY = b"-"
@@ -110,6 +110,8 @@ class _Commit:
     held: list[list[list[int]]]
     """The operations of each participant, in pieces that fit into a log entry."""
     results: list[OperationOutcome]
+    growth: dict[bytes, int] | None
+    """The sum of the votes, for the keyspaces with a quota. With None, each group judges its own operations."""
     votes: int = 0
     refusal: BusKVError | None = None
     refused_token: bytes = b""
@@ -172,7 +174,9 @@ class Transactions(TimedComponent):
         for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
             self._check_floor(map.groups[id], keyspace)
         client, number = self._node.request_ids.next()
-        held = {group: self._split(batch, indexes) for group, indexes in by_group.items()}
+        named = [map.keyspaces[name] for name in dict.fromkeys(batch.keyspaces)]
+        growth = {keyspace.prefix: 0 for keyspace in named if keyspace.quota_bytes is not None and map.format >= 3}
+        held = {group: self._split(batch, indexes, len(growth)) for group, indexes in by_group.items()}
         # If its operations do not fit beside the decision, the home group is a participant too.
         at_home = sorted(held.pop(home_shard.group)[0]) if len(held[home_shard.group]) == 1 else []
         pieces = max([len(own) for own in held.values()], default=1)
@@ -186,7 +190,7 @@ class Transactions(TimedComponent):
             trace=batch.traces[0][2] if batch.traces else None,
             patience=pieces + txn.extra_time_ns // HOLD_TIMEOUT_NS,
         )
-        return _Commit(txn, step, at_home, [*held.values()], [{}] * len(batch))
+        return _Commit(txn, step, at_home, [*held.values()], [{}] * len(batch), growth or None)
 
     def _check_floor(self, group: Group, keyspace: str) -> None:
         """Refuse at once if a group has fewer disks than its floor (R13). Each hold would have to be settled later."""
@@ -195,10 +199,10 @@ class Transactions(TimedComponent):
         if members_up(group, map) + returned < floor:
             raise ShardUnavailable(below_floor(group, map, floor))
 
-    def _split(self, batch: Batch, indexes: list[int]) -> list[list[int]]:
+    def _split(self, batch: Batch, indexes: list[int], quotas: int) -> list[list[int]]:
         """Split a group's operations into pieces that fit into a log entry. Operations on one key stay together."""
         node, longest = self._node, max(map(len, batch.keys))
-        step_bytes = STEP_BYTES + GROUP_BYTES * len(node.map.groups) + 3 * longest
+        step_bytes = STEP_BYTES + GROUP_BYTES * len(node.map.groups) + GROWTH_BYTES * quotas + 3 * longest
         room = node.sizes.shared.batch - step_bytes
         count_max = min(node.knobs.hold_operations_max, node.sizes.operations - FIRST_INDEX)
         if len(indexes) <= count_max and _size(batch, indexes) <= room:
@@ -222,7 +226,7 @@ class Transactions(TimedComponent):
     def _hold(self, attempt: _Commit, group: GroupId, pieces: list[list[int]]) -> None:
         """Send a participant the first of its remaining pieces. Sending all at once could overload its log."""
         held = attempt.txn.request.batch.select(pieces[0])
-        head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode())
+        head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode(attempt.growth and {}))
         on_vote = partial(self._on_vote, attempt, group, pieces)
         self._send(group, joined(head, held), on_vote, txn=attempt.txn)
 
@@ -230,7 +234,7 @@ class Transactions(TimedComponent):
         self, attempt: _Commit, group: GroupId, pieces: list[list[int]], results: list[OperationOutcome]
     ) -> None:
         assert attempt.votes < len(attempt.held), "T2: each participant votes once"
-        refusal = failure_of(results, 1)
+        refusal = failure_of(results, 1) or _add_growth(attempt.growth or {}, results[0])
         if refusal is None:
             for i, result in zip(pieces[0], results[1:], strict=True):
                 attempt.results[i] = result
@@ -263,7 +267,7 @@ class Transactions(TimedComponent):
         assert (attempt.votes, attempt.refusal) == (len(attempt.held), None), "T3: all voted yes"
         step, request = self._decision(attempt, t.COMMITTED), attempt.txn.request
         decide = _single(b.DECIDE, step.home, t.fingerprint(request))
-        batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode()))
+        batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode(attempt.growth)))
         if attempt.at_home:
             batch = joined(batch, request.batch.select(attempt.at_home))
         batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
@@ -561,6 +565,17 @@ class Transactions(TimedComponent):
         now_ns = self._node.now_ns
         left_ns = txn.since_ns + txn.extra_time_ns - now_ns if txn else 0
         execute(self._gateway, keyspace, batch, on_results, now_ns, name, left_ns)
+
+
+def _add_growth(total: dict[bytes, int], vote: OperationOutcome) -> BusKVError | None:
+    """Add the growth in a vote to the keyspaces of `total`. Return an error if the vote is damaged."""
+    try:
+        growth = None if "code" in vote else t.growth_in(vote.get("value"))
+    except BusKVError as error:
+        return ShardUnavailable(f"its vote is damaged: {error.message}")
+    for prefix in total:
+        total[prefix] += (growth or {}).get(prefix, 0)
+    return None
 
 
 def _size(batch: Batch, indexes: list[int]) -> int:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from bus_kv.errors import BusKVError, QuotaExceeded
 from bus_kv.protocol.batch import PUT, Batch
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from nodes.kv.table import Known
 
 DEFAULT_TTL_BYTES = 13
 """What a TTL adds to an encoded batch. `OPERATION_BYTES` includes it, so a client's full batch has room for it."""
@@ -41,13 +39,6 @@ class WriteLimits:
 
     def may_refuse(self, batch: Batch) -> bool:
         return bool(self.exceeded) and not self.exceeded.keys().isdisjoint(_prefixes_in(batch))
-
-    def refusal(self, key: bytes, record: Known | None, value: bytes | None) -> BusKVError | None:
-        """Return the error if writing `value` over `record` would grow a keyspace that is above its quota."""
-        message = self.exceeded.get(key[:PREFIX_BYTES])
-        if message is None or value is None or (record is not None and len(value) <= len(record[0])):
-            return None
-        return QuotaExceeded(message)
 
 
 def _prefixes_in(batch: Batch) -> set[bytes]:

@@ -281,7 +281,9 @@ class Store:
             disk = None  # requests from disk are valid only until the next flush ends (F3)
         old = self._dedup.cold(batch) if disk is None else []
         records, is_hot = self.latest(batch.keys)
-        repeats = self._dedup.seen(batch, disk) if not (is_hot or old) and batch.has_commands else ()
+        # A repeated command needs no value, except for the vote of a hold.
+        may_skip = not (is_hot or old) and batch.has_commands and batch.kinds[0] != b.TXN_STEP
+        repeats = self._dedup.seen(batch, disk) if may_skip else ()
         cold = [] if is_hot else self._cold(request, batch, records, repeats)
         if request.is_impatient and (old or cold):
             self._refuse_cold(request, sorted({*old, *cold}))

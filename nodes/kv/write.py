@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from itertools import repeat
@@ -26,13 +27,13 @@ from bus_kv.errors import (
 from bus_kv.knobs import KEY_BYTES_MAX, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
-from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Command, Content
+from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, Command, Content
 from bus_kv.protocol.logged import LoggedBatch, applied_count
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
+from bus_kv.protocol.transactions import HOLD, SETTLE, Growth, encode_growth, growth_in, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.limits import WriteLimits
-from nodes.kv.locks import LockTable, head_count, held_by_another
+from nodes.kv.locks import LockTable, head_count, held_by_another, is_commit
 from nodes.kv.read import fit_values
 from nodes.kv.table import Known, Writes, extend
 
@@ -52,6 +53,24 @@ class Evaluation(Struct):
     reply: BatchReply
     replacement: Batch | None = None
     """The batch to log instead of the client's bytes; see `rewritten`."""
+
+
+class _Added(Struct):
+    """What a write adds to its keyspace and to the memory of its group. The numbers may be negative."""
+
+    prefix: bytes
+    data_bytes: int
+    entries: int
+    """Entries of indexes: one for a key, and one more for a large value."""
+
+    @classmethod
+    def by(cls, key: bytes, record: Known | None, value: bytes | None) -> _Added:
+        added = cls(key[:PREFIX_BYTES], 0, 0)
+        for sign, own in ((1, value), (-1, None if record is None else record[0])):
+            if own is not None:
+                added.data_bytes += sign * (len(key) - PREFIX_BYTES + len(own))
+                added.entries += sign * (1 + (len(own) > INLINE_BYTES_MAX))
+        return added
 
 
 def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, first: int, time_ms: int) -> Evaluation:
@@ -96,13 +115,17 @@ class Evaluator:
         """Prepare to evaluate the batch at `position` in the log: epoch, first seq and time.
 
         `records` and `locks` are the state at that position. `seen` is the result of `DedupWindow.seen`.
-        If the group has a `full_node`, no key can be created, and no value can become large.
+        If the group has a `full_node`, no request may raise its number of keys and large values.
         """
         count = len(batch)
         self.batch = self._original = batch
         self.before = dict(zip(batch.keys, records, strict=True))
         self.seen, self._locks, self._sizes = seen, locks, sizes
         self._full_node, self._limits = full_node, limits
+        self._added: dict[int, _Added] = {}
+        """By operation. It stays empty unless a limit needs it."""
+        self._reports_growth = False
+        """Whether this is a hold that leaves the quotas to the home group."""
         self.epoch, self._first, self.time_ms = position
         self.seq = self._first - 1
         self._has_copies = bool(batch.clients) and has_copies(batch)
@@ -173,7 +196,7 @@ class Evaluator:
                 self._evaluate_refresh(i)
             else:
                 self._evaluate_write(i, kind)
-        if batch.atomic and self.failures and not self.seen:
+        if batch.atomic and not self.seen and (self.failures or not self._check_limits(range(len(batch)))):
             self.writes = {}
             self._undo(range(len(batch)))
 
@@ -183,9 +206,6 @@ class Evaluator:
         key = self.batch.keys[i]
         record = self._latest(key)
         if not self._check_condition(i, record):
-            return
-        if self._full_node and self._takes_memory(i, kind, record):
-            self._refuse_new_key(i)
             return
         try:
             is_written = kind in (b.PUT, b.PURGE) or (
@@ -197,11 +217,11 @@ class Evaluator:
         if not is_written:
             self.outcomes[i] = self.logged[i] = b.ABSENT
             return
-        if self._limits and self.batch.values and (full := self._limits.refusal(key, record, self.batch.values[i])):
-            self.returned.pop(i, None)
-            self.logged[i] = b.OVER_QUOTA
-            self._fail([i], full)
-            return
+        if self._full_node or self._reports_growth or (self._limits and self._limits.exceeded):
+            self._added[i] = _Added.by(key, record, self.batch.values[i] if self.batch.values else None)
+            if not self.batch.atomic and not self._check_limits(range(i, i + 1)):
+                self.returned.pop(i, None)
+                return
         self.seq += 1
         if self._refreshed:
             self._refreshed.pop(key, None)
@@ -213,11 +233,28 @@ class Evaluator:
         self.logged[i] = outcome
         self._set_result(i, (self.epoch, self.seq), outcome)
 
-    def _takes_memory(self, i: int, kind: int, record: Known | None) -> bool:
-        """Return whether a write adds an entry to an index: that of the keys, or that of the large values."""
-        if record is None:
-            return kind not in (b.DELETE, b.PURGE, TOUCH)
-        return kind == b.PUT and len(record[0]) <= INLINE_BYTES_MAX < len(self.batch.values[i] or b"")
+    def _check_limits(self, operations: range) -> bool:
+        """Refuse one of the operations and return False if their sum grows what is full (M2)."""
+        added = {i: self._added[i] for i in operations if i in self._added}
+        if self._full_node and sum([own.entries for own in added.values()]) > 0:
+            self._refuse_new_key(next(i for i, own in added.items() if own.entries > 0))
+            return False
+        exceeded = self._limits.exceeded if self._limits and not self._reports_growth else {}
+        for prefix, size in self._growth(operations).items() if exceeded else ():
+            if size > 0 and prefix in exceeded:
+                growing = [i for i, own in added.items() if own.prefix == prefix and own.data_bytes > 0]
+                cause = min(growing, default=operations[-1])
+                self.logged[cause] = b.OVER_QUOTA
+                self._fail([cause], QuotaExceeded(exceeded[prefix]))
+                return False
+        return True
+
+    def _growth(self, operations: range) -> Growth:
+        """Return the growth by these operations. For a commit, it includes that in the participants."""
+        growth = Counter(growth_in(self.batch.values[1]) if is_commit(self.batch) and self.batch.values else None)
+        for own in filter(None, map(self._added.get, operations)):
+            growth[own.prefix] += own.data_bytes
+        return growth
 
     def _evaluate_no_write(self, i: int, kind: int) -> None:
         if kind == b.ABORT:
@@ -318,7 +355,10 @@ class Evaluator:
     def _evaluate_hold(self, digests: bytes) -> None:
         """Compute the results that the operations will have if the transaction commits, but write nothing (T2)."""
         self._log_room -= SETTLE_BYTES
+        self._reports_growth = growth_in(self.batch.values[0]) is not None
         self._evaluate_each(digests)
+        if self._reports_growth and 0 not in self.failures:
+            self.returned[0] = encode_growth(self._growth_of_hold())
         self.batch = self._original  # commands are executed again when the hold is settled
         written: set[bytes] = set()
         for i, (kind, key) in enumerate(zip(self.batch.kinds, self.batch.keys, strict=True)):
@@ -331,6 +371,15 @@ class Evaluator:
         if not self.seen and not self.failures:
             self.writes = {}
             self.logged = bytearray([o if o == b.FOUND else b.MISSING for o in self.logged])
+
+    def _growth_of_hold(self) -> Growth:
+        """A vote is not stored. A repeat computes it again, which is exact because held keys do not change."""
+        batch, first = self._original, self
+        if self.seen:
+            records, position = [self.before[key] for key in batch.keys], (self.epoch, self._first, self.time_ms)
+            first = Evaluator(batch, records, position, {}, self._locks, self._sizes)
+            first.evaluate()
+        return first._growth(range(len(batch)))
 
     def _evaluate_bundle(self) -> None:
         """Evaluate several transactions, each atomically.
@@ -351,7 +400,7 @@ class Evaluator:
                     self._evaluate_no_write(i, kinds[i])
                 else:
                     self._evaluate_write(i, kinds[i])
-            if is_evaluated and len(self.failures) == failed:
+            if is_evaluated and len(self.failures) == failed and (not self._added or self._check_limits(txn)):
                 continue
             for i in txn:
                 self.writes.pop(keys[i], None)
@@ -367,7 +416,7 @@ class Evaluator:
         cause = next(i for i in operations if i in self.failures)
         index = cause - operations.start - head_count(self.batch.kinds[operations.start :])
         if self.logged[cause] == b.OVER_QUOTA:  # a repeat of any of the operations must name the quota too
-            self._fail(operations, QuotaExceeded(self.failures[cause].get("message", ""), cause=index))
+            self._fail(operations, QuotaExceeded(self.failures[cause].get("message", ""), cause=max(index, 0)))
             self._reset(operations, b.REFUSED, b.OVER_QUOTA)
             return
         failure = PreconditionFailed(

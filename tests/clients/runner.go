@@ -12,6 +12,7 @@ import (
 	"log"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"buskv"
@@ -32,7 +33,8 @@ type call struct {
 	Call, URL, Root, Keyspace, User, Password, Cursor, Inbox_prefix string
 	Key, Value, Prefix, Start, End                                  hexBytes
 	By, Wait_ms, TTL_ms, Timeout_ms, Cancel_after_ms                int64
-	Reverse, Updates_only, Only_tries                               bool
+	Callers, For_ms                                                 int64
+	Reverse, Updates_only, Only_tries, In_background                bool
 	Revision                                                        json.RawMessage
 	Calls, Ops, Reads                                               []call
 }
@@ -45,6 +47,7 @@ var (
 	watcher *buskv.KeyWatcher
 	lock    *buskv.Lock
 	timeout time.Duration
+	root    string
 )
 
 func main() {
@@ -70,7 +73,7 @@ func answer(c call) fields {
 
 func execute(c call) (result fields, err error) {
 	if c.Call == "connect" {
-		timeout = time.Duration(c.Timeout_ms) * time.Millisecond
+		timeout, root = time.Duration(c.Timeout_ms)*time.Millisecond, c.Root
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -90,6 +93,12 @@ func execute(c call) (result fields, err error) {
 		if nc, err = nats.Connect(c.URL, login, inbox); err == nil {
 			kv, err = buskv.Connect(ctx, nc, buskv.Config{Keyspace: c.Keyspace, Root: c.Root})
 		}
+	case "use":
+		kv, err = buskv.Connect(ctx, nc, buskv.Config{Keyspace: c.Keyspace, Root: root})
+	case "load":
+		return load(value, c.Callers, time.Now().Add(time.Duration(c.For_ms)*time.Millisecond)), nil
+	case "check":
+		err = lock.Err()
 	case "close":
 		nc.Close()
 	case "get":
@@ -224,6 +233,24 @@ func execute(c call) (result fields, err error) {
 		err = watcher.Err()
 	}
 	return fields{"revision": shownRevision(revision)}, err
+}
+
+func load(value []byte, callers int64, end time.Time) fields {
+	var puts, failures atomic.Int64
+	var running sync.WaitGroup
+	for i := range callers {
+		running.Go(func() {
+			for time.Now().Before(end) {
+				if _, err := kv.Put(context.Background(), fmt.Sprint(i), value); err == nil {
+					puts.Add(1)
+				} else {
+					failures.Add(1)
+				}
+			}
+		})
+	}
+	running.Wait()
+	return fields{"puts": puts.Load(), "failures": failures.Load()}
 }
 
 func (c call) revision() (revision buskv.Revision) {

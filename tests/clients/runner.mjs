@@ -10,7 +10,7 @@ const nats = require("@nats-io/transport-node");
 const hex = (bytes) => Buffer.from(bytes ?? "").toString("hex");
 const bytes = (hex) => (hex === undefined ? undefined : Buffer.from(hex, "hex"));
 const OPERATIONS = { PUT: "put", DEL: "delete", PURGE: "expire" };
-let nc, kv, watcher, lock;
+let nc, kv, options, watcher, lock;
 
 function opOf({ call, key, value, by, ttl_ms, revision }) {
   return { op: call, key: bytes(key), value: bytes(value), by, ttl: ttl_ms, previousSeq: revision };
@@ -58,8 +58,21 @@ async function execute(c) {
         inboxPrefix: c.inbox_prefix,
         authenticator: c.creds && nats.credsAuthenticator(readFileSync(c.creds)),
       });
-      kv = await new Kvm(nc).open(c.keyspace, { root: c.root, timeout: c.timeout_ms });
+      options = { root: c.root, timeout: c.timeout_ms };
+    // falls through
+    case "use":
+      kv = await new Kvm(nc).open(c.keyspace, options);
       return {};
+    case "load": {
+      const [counts, end] = [{ puts: 0, failures: 0 }, performance.now() + c.for_ms];
+      const [succeed, fail] = [() => counts.puts++, () => counts.failures++];
+      const put = async (_, i) => {
+        while (performance.now() < end) await kv.put(`${i}`, value).then(succeed, fail);
+      };
+      return (await Promise.all(Array.from({ length: c.callers }, put)), counts);
+    }
+    case "check":
+      return (lock.check(), {});
     case "close":
       return (await nc.close(), {});
     case "together":

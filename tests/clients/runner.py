@@ -4,12 +4,14 @@ A runner reads one call per line and prints one result per line, both in JSON. K
 is whatever the runner has printed before, and null means absent. A failure is {"error": code}, with the other
 fields of its body. The call "values" reads a watch until the client marks the end of the initial values. The call
 "delete_all" deletes the entries of a scan in one transaction, and names their keys as the client has returned them.
-The call "lock" takes the lock that its key names. "guarded_put", "wait_lost" and "unlock" use the newest lock.
+The call "lock" takes the lock that its key names. "guarded_put", "check", "wait_lost" and "unlock" use the newest lock.
+"use" changes the keyspace, and keeps the connection. "load" lets `callers` put a value again and again `for_ms`.
 """
 
 import asyncio
 import json
 import sys
+import time
 from typing import Any
 
 import bus_kv
@@ -57,6 +59,7 @@ class Runner:
     keyspace: str
     watch: Any
     lock: bus_kv.Lock
+    session: bus_kv.KeySession | None = None
 
     async def answer(self, call: Fields) -> Fields:
         try:
@@ -72,10 +75,24 @@ class Runner:
             await self.db.close()
         # An attempt then lasts a second, as in the other clients.
         knobs = Knobs(client_timeout_s=call["timeout_ms"] / 1000, suspect_after_ms=500)
-        self.db = await bus_kv.connect(call["url"], root=call["root"], knobs=knobs)
+        self.db = await bus_kv.connect(call["url"], root=call["root"], knobs=Knobs() if "has_defaults" in call else knobs)
         self.keyspace = call["keyspace"]
         await self.db.get("any", keyspace=self.keyspace)  # the other clients do this themselves
         return {}
+
+    async def load(self, db: bus_kv.Client, value: bytes, callers: int, for_ms: int) -> Fields:
+        counts, end_s = {"puts": 0, "failures": 0}, time.monotonic() + for_ms / 1000
+
+        async def put(key: str) -> None:
+            while time.monotonic() < end_s:
+                try:
+                    await db.put(key, value, keyspace=self.keyspace)
+                    counts["puts"] += 1
+                except bus_kv.BusKVError:
+                    counts["failures"] += 1
+
+        await asyncio.gather(*[put(str(i)) for i in range(callers)])
+        return counts
 
     async def execute(self, call: Fields) -> Fields:  # noqa: C901  # one branch per call
         db, given = self.db, {**arguments(call), "keyspace": self.keyspace}
@@ -104,6 +121,17 @@ class Runner:
                 async with db.transaction(keyspace=self.keyspace) as tx:
                     tx.require(self.lock)
                     tx.put(given["key"], given["value"])
+            case "use":
+                self.keyspace = call["keyspace"]
+            case "load":
+                return await self.load(db, given["value"], call["callers"], call["for_ms"])
+            case "session":
+                self.session = db.session(call["ttl_ms"], keyspace=self.keyspace)
+                await self.session.open()
+                await self.session.put(given["key"], "")
+            case "check":
+                for held in filter(None, (self.lock, self.session)):
+                    held.check()
             case "wait_lost":
                 await self.lock.wait_lost()
                 self.lock.check()

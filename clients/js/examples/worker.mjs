@@ -8,27 +8,34 @@ const nc = await connect({
   timeout: 1000,
   maxReconnectAttempts: -1,
 });
-const kv = await new Kvm(nc).open("default", { root: process.env.BUS_KV_ROOT });
+const open = (keyspace) => new Kvm(nc).open(keyspace, { root: process.env.BUS_KV_ROOT });
+// Leases and results have their own keyspace, so a full queue drains: bus-kv keyspaces create work
+const [queue, work] = [await open("default"), await open("work")];
 
-for await (const change of await kv.watch({ key: "job/>" })) {
-  const key = change.key.replace(/\/lease$/, "");
-  // Only a new job and the end of a lease matter.
-  if ((change.operation === "PUT") !== (key === change.key)) continue;
-  const job = await kv.get(key);
-  if (!job) continue;
-  try {
-    await kv.create(`${key}/lease`, "node", { ttl: 5000 });
-    const result = job.string().toUpperCase(); // the work
-    await kv.txn(
-      [job],
-      [
-        { op: "delete", key },
-        { op: "delete", key: `${key}/lease` },
-        { op: "put", key: `done/${key}`, value: `${result} by node` },
-      ],
-    );
-  } catch (error) {
-    // These codes mean that another worker has the job.
-    if (!["PRECONDITION_FAILED", "CONFLICT"].includes(error.code)) throw error;
+// This watch begins first, so that it misses the end of no lease.
+const leases = await work.watch({ key: "job/>", include: "updates" });
+const jobs = await queue.watch({ key: "job/>" });
+await Promise.all([follow(jobs, ["PUT"]), follow(leases, ["DEL", "PURGE"])]);
+
+async function follow(changes, operations) {
+  for await (const { key, operation } of changes) {
+    // Only a new job and the end of a lease matter.
+    const job = operations.includes(operation) && (await queue.get(key));
+    if (!job) continue;
+    try {
+      await work.create(key, "node", { ttl: 5000 });
+      const result = job.string().toUpperCase(); // the work
+      await queue.txn(
+        [job],
+        [
+          { op: "delete", key },
+          { op: "delete", key, keyspace: "work" },
+          { op: "put", key: `done/${key}`, value: `${result} by node`, keyspace: "work" },
+        ],
+      );
+    } catch (error) {
+      // These codes mean that another worker has the job.
+      if (!["PRECONDITION_FAILED", "CONFLICT"].includes(error.code)) throw error;
+    }
   }
 }

@@ -23,7 +23,8 @@ async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str,
         cluster = await enter(cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION))
         db = await enter(cluster.client())
         jobs = {"job/orphan": "work of a dead worker"}
-        await db.put("job/orphan/lease", "a dead worker")
+        await db.create_keyspace("work")
+        await db.put("job/orphan", "a dead worker", keyspace="work")
         await db.put_many(jobs)
         env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
         workers = [await enter(running(own, **env)) for own in commands]
@@ -40,7 +41,7 @@ async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str,
         async def have_all_worked(phase: str) -> bool:
             if await waiting() < 5:
                 await add_jobs(phase)
-            done = [entry.text or "" async for entry in db.scan(prefix=f"done/job/{phase}/")]
+            done = [entry.text or "" async for entry in db.scan(prefix=f"done/job/{phase}/", keyspace="work")]
             return {text.split()[-1] for text in done} == {*LANGUAGES}
 
         await until(lambda: have_all_worked("before"))
@@ -48,14 +49,14 @@ async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str,
             await add_jobs("during")
         cluster.kill(await cluster.primary())
         await until(lambda: have_all_worked("after"))
-        await db.touch("job/orphan/lease", 1)
+        await db.touch("job/orphan", 1, keyspace="work")
 
         async def is_empty() -> bool:
             return await waiting() == 0
 
         await until(is_empty)
         query = "SELECT key_text, value_text FROM oplog WHERE op = 'put' AND key_text LIKE 'done/%'"
-        rows = await db.sql(query)
+        rows = await db.sql(query, keyspace="work")
         results = Counter((row.key_text, row.value_text.split(" by ")[0]) for row in rows)
         assert results == Counter((f"done/{key}", work.upper()) for key, work in jobs.items())
 

@@ -102,6 +102,18 @@ async def test_a_lock_lives_until_it_is_broken(cluster: Cluster, db: Client, key
     assert not (await db.get(key)).found
 
 
+@pytest.mark.parametrize("language", OTHERS)
+async def test_a_lock_guards_another_keyspace(cluster: Cluster, db: Client, key: str, language: str) -> None:
+    await db.create_keyspace(language, group="g2")
+    async with connected(cluster, language) as runner:
+        await call(runner, "lock", key, ttl_ms=LONG_MS)
+        await call(runner, "use", keyspace=language)
+        assert "error" not in await call(runner, "guarded_put", key, "held")
+        await db.delete(LockKeys.of(key).holder)
+        assert (await call(runner, "guarded_put", key, "late"))["error"] == "CONFLICT"
+    assert (await db.get(key, keyspace=language)).text == "held"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("language", OTHERS)
 async def test_a_claim_without_a_reply_counts_and_silence_loses_the_lock(

@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from bus_kv.errors import CursorTooOld, MalformedRequest, QuotaExceeded
+from tests.clients.programs import LANGUAGES, command, running
 from tests.support.cluster import assert_failure, cluster_on, unique, until
 
 if TYPE_CHECKING:
@@ -181,7 +182,8 @@ async def test_above_its_quota_a_keyspace_refuses_only_what_grows_it(shared: Clu
             tx.put(key, value)
 
     # In one group, and with the new key at the home group and at the participant.
-    for items in ({"a": "1", "b": "1"}, {"b": "1", "z": "1"}, {"a": "1", "y": "1"}):
+    same = "1" * 600
+    for items in ({"a": same, "b": "1"}, {"b": "1", "z": same}, {"a": same, "y": "1"}):
         with pytest.raises(QuotaExceeded):
             await kv.run(partial(write, items=items), keyspace=space)
     await kv.run(lambda tx: write(tx, {"a": "t" * 600, "z": "t" * 600}), keyspace=space)
@@ -201,6 +203,38 @@ async def test_above_its_quota_a_keyspace_refuses_only_what_grows_it(shared: Clu
     await until(is_shown)
     await kv.delete("z", keyspace=space)
     await until_full(kv, space, is_full=False)
+
+
+async def test_a_transaction_counts_by_its_sum(kv: bus_kv.Client) -> None:
+    space = await in_two_groups(kv)
+    await kv.put_many(dict.fromkeys("abcxy", "x" * 10_000), keyspace=space)
+    await kv.configure_keyspace(space, quota_bytes=1000)
+    await until_full(kv, space)
+    for old, new in (("a", "done"), ("b", "result"), ("x", "end")):
+        async with kv.transaction(keyspace=space) as tx:
+            tx.put(new, "8 bytes.")
+            tx.delete(old)
+    await kv.batch([{"op": "put", "key": "f", "value": "1"}, {"op": "delete", "key": "y"}], atomic=True, keyspace=space)
+    assert [entry.key async for entry in kv.scan(keyspace=space)] == [b"c", b"done", b"end", b"f", b"result"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("language", LANGUAGES)
+async def test_the_worker_drains_a_full_queue(nats_url: str, tmp_path: Path, language: str) -> None:
+    program = command(language, "worker")
+    async with cluster_on(nats_url, tmp_path, groups_at=["job/5"], **KNOBS) as cluster, cluster.client() as db:
+        await db.create_keyspace("work")
+        await db.put_many({f"job/{i}": "x" * 100 * i * i for i in range(10)})
+        await db.configure_keyspace("default", quota_bytes=1)
+        await until_full(db, "default")
+        async with running(program, BUS_KV_NATS=cluster.url, BUS_KV_ROOT=cluster.root) as worker:
+
+            async def is_drained() -> bool:
+                assert worker.returncode is None
+                return not await db.count()
+
+            await until(is_drained)
+        assert await db.count(prefix="done/", keyspace="work") == 10
 
 
 @pytest.mark.slow
@@ -226,7 +260,7 @@ async def test_a_quota_does_not_change_the_result_of_a_repeat(shared: Cluster, k
 
     await kv.configure_keyspace(space, quota_bytes=None)
     await until_full(kv, space, is_full=False)
-    assert [(await send(*request)).code for request in refused] == ["QUOTA_EXCEEDED", "QUOTA_EXCEEDED", "CONFLICT"]
+    assert [(await send(*request)).code for request in refused] == ["QUOTA_EXCEEDED"] * 3
     assert [entry.key async for entry in kv.scan(keyspace=space)] == [b"a"]
 
 

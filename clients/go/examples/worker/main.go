@@ -7,7 +7,6 @@ import (
 	"errors"
 	"log"
 	"os"
-	"strings"
 	"time"
 
 	"buskv"
@@ -21,27 +20,32 @@ func main() {
 	nc, err := nats.Connect(os.Getenv("BUS_KV_NATS"), // these options leave a silent server in time
 		nats.PingInterval(500*time.Millisecond), nats.Timeout(time.Second), nats.MaxReconnects(-1))
 	check(err)
-	kv, err := buskv.Connect(ctx, nc, buskv.Config{Root: os.Getenv("BUS_KV_ROOT")})
+	queue, err := buskv.Connect(ctx, nc, buskv.Config{Root: os.Getenv("BUS_KV_ROOT")})
 	check(err)
-	watcher, err := kv.Watch(ctx, "job/>")
+	// Leases and results have their own keyspace, so a full queue drains: bus-kv keyspaces create work
+	work, err := buskv.Connect(ctx, nc, buskv.Config{Root: os.Getenv("BUS_KV_ROOT"), Keyspace: "work"})
 	check(err)
-	for change := range watcher.Updates() {
-		if change == nil {
-			continue // the end of the initial values
+	leases, err := work.Watch(ctx, "job/>", buskv.UpdatesOnly()) // first, so that it misses the end of no lease
+	check(err)
+	jobs, err := queue.Watch(ctx, "job/>")
+	check(err)
+	follow := func(watcher *buskv.KeyWatcher, wantsPuts bool) {
+		for change := range watcher.Updates() { // nil is the end of the initial values
+			if change != nil && (change.Operation() == jetstream.KeyValuePut) == wantsPuts {
+				check(do(ctx, queue, work, change.Key())) // a new job, or the end of a lease
+			}
 		}
-		key, isLease := strings.CutSuffix(change.Key(), "/lease")
-		if isPut := change.Operation() == jetstream.KeyValuePut; isPut != isLease {
-			check(work(ctx, kv, key)) // a new job, or the end of a lease
-		}
+		check(watcher.Err())
 	}
-	check(watcher.Err())
+	go follow(leases, false)
+	follow(jobs, true)
 }
 
-// work does a job, unless another worker has it.
-func work(ctx context.Context, kv *buskv.KeyValue, key string) error {
-	job, err := kv.Get(ctx, key)
+// do does a job, unless another worker has it.
+func do(ctx context.Context, queue, work *buskv.KeyValue, key string) error {
+	job, err := queue.Get(ctx, key)
 	if err == nil {
-		_, err = kv.Create(ctx, key+"/lease", []byte("go"), buskv.KeyTTL(5*time.Second))
+		_, err = work.Create(ctx, key, []byte("go"), buskv.KeyTTL(5*time.Second))
 	}
 	if errors.Is(err, jetstream.ErrKeyNotFound) || errors.Is(err, jetstream.ErrKeyExists) {
 		return nil
@@ -49,10 +53,10 @@ func work(ctx context.Context, kv *buskv.KeyValue, key string) error {
 		return err
 	}
 	result := bytes.ToUpper(job.Value()) // the work
-	_, err = kv.Txn(ctx, map[string]buskv.Revision{key: job.Revision()},
+	_, err = queue.Txn(ctx, map[string]buskv.Revision{key: job.Revision()},
 		buskv.Op{Verb: "delete", Key: key},
-		buskv.Op{Verb: "delete", Key: key + "/lease"},
-		buskv.Op{Verb: "put", Key: "done/" + key, Value: append(result, " by go"...)})
+		buskv.Op{Verb: "delete", Key: key, Option: buskv.InKeyspace("work")},
+		buskv.Op{Verb: "put", Key: "done/" + key, Value: append(result, " by go"...), Option: buskv.InKeyspace("work")})
 	if failure, ok := errors.AsType[*buskv.Error](err); ok && failure.Code == "CONFLICT" {
 		return nil
 	}
