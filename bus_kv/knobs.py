@@ -33,6 +33,12 @@ DELETE_PREFIX_KEYS_MAX = 1000
 """Keys that one delete_prefix request deletes. Its reply says whether more remain."""
 TAIL_BYTES_MAX = 64 << 20
 """Bytes per group that are appended but not yet durable. Further writes fail with OVERLOADED."""
+BULK_BYTES = 16 << 10
+"""A batch with more bytes of values is a bulk write. Few of these may be ahead of a refresh (C15)."""
+WINDOW_BYTES = 4 << 20
+"""Bulk writes that a client has in flight to one node. A gateway has half as much, because there are several."""
+REFRESH_ROOM = 2
+"""The limits of a node's queues are this many times higher for refreshes, so other requests cannot crowd them out."""
 SQL_NICENESS = 5
 """Scheduling priority of SQL processes and scans. A node's requests come first."""
 LISTED_CLIENTS_MAX = 500_000
@@ -102,6 +108,8 @@ class InternalKnobs:
     """Requests that wait for a turn."""
     tail_operations_max: int = 200_000
     """Operations per group that are appended but not yet durable."""
+    tail_bulk_bytes_max: int = 8 << 20
+    """Uncommitted bytes of a group beyond which it refuses bulk writes. A refresh commits only after them."""
     calls_max: int = 8192
     """Requests that wait at a gateway for other nodes, or at a group for its log."""
     parked_bytes_max: int = 64 << 20

@@ -11,6 +11,9 @@ QUEUE = "bkv"
 """Queue group of the verbs that any node serves. It does not depend on the root."""
 READ_ONLY = "read"
 """The token after a keyspace that makes a node refuse writes: `bkv.batch.orders.read`."""
+REFRESHES = "~refresh"
+"""Batches of refreshes go to `bkv.node.n1~refresh.request`. It is no token of its own, so permissions for
+`bkv.node.*.request` cover it."""
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _KEYSPACE_INBOX = re.compile(r"_keyspace\.([^.]+)\.[^.]+\Z")
@@ -49,6 +52,10 @@ class Subjects:
     def request_patterns(self, node: str) -> list[str]:
         """Return a node's subscriptions for batches, with and without a keyspace."""
         return [self.node_request(node), f"{self.node_request(node)}.>"]
+
+    def refresh_patterns(self, node: str) -> list[str]:
+        """Return the subscriptions that a node has on its connection for refreshes."""
+        return [f"{self.verb('refresh')}.>", *self.request_patterns(node + REFRESHES)]
 
     def shard_request(self, shard: str) -> str:
         return f"{self.root}.shard.{shard}.request"

@@ -32,6 +32,7 @@ from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_cluster
 from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS, decode_request, parse_request
 from bus_kv.protocol.watch import ChangesRequest
+from bus_kv.subjects import REFRESHES
 from nodes.context import Component, Context, NodeConfig
 from nodes.dispatch import Dispatcher
 from nodes.gateway.gateway import Gateway
@@ -590,7 +591,8 @@ class NodeMachine(Context):
         self.is_running = True
         id, subjects = self.config.id, self.config.subjects
         self._effects += [Subscribe("verb", s, True) for s in subjects.verb_patterns(id, VERBS)]
-        self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(id)]
+        for address in (id, id + REFRESHES):
+            self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(address)]
         for group in self.replicas:
             self.replicas.use(group)  # the end of the turn subscribes it
         self.limits.update()

@@ -88,6 +88,9 @@ class NodeProcess:
         self._bus = NatsBus(options.connection, self._on_reconnected, awaits_requests=True)
         self._requests = NatsBus(options.connection, awaits_requests=True)
         """Separate connection for client requests, so they cannot delay messages between servers."""
+        self._refreshes = NatsBus(options.connection, awaits_requests=True)
+        """And one for refreshes, which must not wait in nats-server behind bulk writes (C15)."""
+        self._buses = self._bus, self._requests, self._refreshes
         self._metadata = {"node": options.id, "root": self._subjects.root}
         """What service discovery shows."""
         self._machine: NodeMachine
@@ -95,7 +98,7 @@ class NodeProcess:
 
     async def run(self, stop: asyncio.Event) -> int:
         try:
-            for bus in (self._bus, self._requests):
+            for bus in self._buses:
                 if not await unless_stopped(bus.open(), stop):
                     return 0
             log.info("connected to NATS at %s", self._options.connection.addresses)
@@ -112,8 +115,8 @@ class NodeProcess:
                 await self._listen()
                 return await self._serve(stop)
         finally:
-            await self._requests.close()
-            await self._bus.close()
+            for bus in reversed(self._buses):
+                await bus.close()
 
     def _build(self, store: MapStore, trace: Callable[[Span], None]) -> None:
         options = self._options
@@ -139,8 +142,8 @@ class NodeProcess:
             usage=lambda: {**usage(self._space.latest), "nats": self._bus.peer()},
             machines=partial(self._bus.machines, options.machine),
             server=lambda: self._bus.server_name,
-            forbidden=lambda: self._bus.forbidden() or self._requests.forbidden(),
-            is_connected=lambda: self._bus.is_connected and self._requests.is_connected,
+            forbidden=lambda: self._bus.forbidden() or self._requests.forbidden() or self._refreshes.forbidden(),
+            is_connected=lambda: all(bus.is_connected for bus in self._buses),
         )
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
@@ -154,6 +157,7 @@ class NodeProcess:
             inbox_messages_max=options.knobs.inbox_messages_max,
             inbox_wait_ms=options.knobs.inbox_wait_ms,
             requests=self._requests,
+            apart=dict.fromkeys(self._subjects.refresh_patterns(options.id), self._refreshes),
             store=store,
             log=self._log,
             state=self._state,
@@ -219,7 +223,7 @@ class NodeProcess:
         self._machine.start(self._clock.now_ns())
         self._driver.wake()
         self._bus.on_max_payload = self._on_max_payload
-        self._requests.on_spares_dropped = self._on_weights_dropped
+        self._requests.on_spares_dropped = self._refreshes.on_spares_dropped = self._on_weights_dropped
         self._on_max_payload(self._bus.max_payload_bytes)
         self._service().start()
         checks = self._bus.follow_max_payload(self._options.knobs.max_payload_check_s)
@@ -269,6 +273,8 @@ class NodeProcess:
         self._driver.wake()
 
     def _on_weights_dropped(self, room: int) -> None:
+        for bus in self._buses:  # the machine takes all its weights for dropped
+            bus.drop_spares()
         self._machine.weights.on_refused(room, self._clock.now_ns())
         self._driver.wake()
 

@@ -22,7 +22,7 @@ from functools import partial
 from bus_kv.core.disk import Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, NotPrimary, OutcomeUnknown, Overloaded, StaleEpoch, from_body
-from bus_kv.knobs import MILLISECOND_NS, TAIL_BYTES_MAX, Knobs
+from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS, REFRESH_ROOM, TAIL_BYTES_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
@@ -120,7 +120,7 @@ class Replica:
             # The lease is checked once. A get that then waits for the disk reads a later state, which is as good.
             self.store.execute(request, partial(self._on_leased_read, request))
             return has_work or not request.is_answered or lease.renew_ns != renew_ns
-        refusal = self.not_serving(request.epoch) or (None if is_read else self._overload())
+        refusal = self.not_serving(request.epoch) or (None if is_read else self._overload(request))
         if refusal is not None:
             request.respond(refusal)
         elif request.query is not None:
@@ -239,18 +239,22 @@ class Replica:
         is_over = epoch < self.log.opened_epoch and self.log.is_active
         return is_over or epoch == self.log.opened_epoch
 
-    def _overload(self) -> BusKVError | None:
-        log, knobs = self.log, self._knobs
-        if (
-            log.last[1] - log.applied_seq > knobs.tail_operations_max
-            or log.tail.bytes > TAIL_BYTES_MAX
-            or log.waiting_count > knobs.calls_max
-        ):
-            if silent := log.progress and log.progress.silent_members(log.now_ns):
-                names = ", ".join(silent)
-                return Overloaded(f"group {self.id} holds too many uncommitted writes: start {names}")
-            return Overloaded(f"group {self.id} has too many writes in progress; send it again")
-        return self.store.overload()
+    def _overload(self, request: Request) -> BusKVError | None:
+        """Return why a write is refused for now. Bulk writes are refused first, and refreshes last (C15)."""
+        log, knobs, room = self.log, self._knobs, REFRESH_ROOM if request.batch.is_refresh else 1
+        is_full = (
+            log.last[1] - log.applied_seq > room * knobs.tail_operations_max
+            or log.tail.bytes > room * TAIL_BYTES_MAX
+            or log.waiting_count > room * knobs.calls_max
+        )
+        if is_full or log.tail.bytes > knobs.tail_bulk_bytes_max:
+            silent = log.progress.silent_members(log.now_ns) if log.progress else []
+            is_bulk = isinstance(request.query, ImportRequest) or request.batch.value_bytes > BULK_BYTES
+            if is_full and silent:
+                return Overloaded(f"group {self.id} holds too many uncommitted writes: start {', '.join(silent)}")
+            if is_full or (is_bulk and not silent):  # without its members, the group commits no refresh anyway
+                return Overloaded(f"group {self.id} has too many writes in progress; send it again")
+        return self.store.overload(room)
 
     # ---- the turn ----
 
@@ -369,7 +373,7 @@ class Replica:
         log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
 
     def _import(self, request: Request, query: ImportRequest) -> None:
-        if refusal := self._overload():
+        if refusal := self._overload(request):
             request.respond(refusal)
             return
         try:

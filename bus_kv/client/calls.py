@@ -25,7 +25,7 @@ class NoCoordinator(ShardUnavailable):
     """No coordinator is subscribed."""
 
 
-@dataclass
+@dataclass(eq=False)
 class PendingCall(Retried):
     verb: str
     fields: Mapping[str, object]

@@ -28,6 +28,7 @@ from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
+from bus_kv.routing.peers import SendWindow
 from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
 from bus_kv.routing.router import MAP_LAG_NS, UNREADABLE, Router, too_large
 from bus_kv.subjects import Subjects
@@ -79,6 +80,8 @@ class Session(Router):
         """Calls in flight, by correlation."""
         self._call_timeouts: Timers[int] = Timers()
         self._call_retries: Timers[PendingCall] = Timers()
+        self._call_window = SendWindow()
+        """One for all calls, because NATS chooses most of their nodes."""
         self._rerouted: list[tuple[PendingCall, BusKVError]] = []
         """Atomic calls that failed at their group with a retriable error. They go to a gateway next."""
         self._unfinished = Unfinished()
@@ -136,6 +139,8 @@ class Session(Router):
             return
         self.outstanding += 1
         lane = self._lane_for_key(WRITES, key, keyspace, consistency)
+        if kind == b.REFRESH:
+            lane = self._open_lane(lane.route._replace(is_refresh=True))
         self.dirty[lane] = None
         waiting = lane.waiting
         if condition is not b.LEFT_OUT:
@@ -458,6 +463,7 @@ class Session(Router):
         self._send_call(call, now_ns)
 
     def _send_call(self, call: PendingCall, now_ns: int) -> None:
+        self._call_window.waiting.pop(call, None)
         if call.is_cancelled:
             self._retry_call(call, _cancelled(), now_ns)
             return
@@ -469,6 +475,10 @@ class Session(Router):
             if self._unfinished.schedule_blockers(keys):
                 self._retry_call(call, _blocked(), now_ns)
                 return
+        if call.is_write and not call.only_node and not self._call_window.admits(len(call.body)):
+            self._wait_for_window(call, now_ns)
+            return
+        self._call_window.in_flight_bytes += len(call.body) if call.is_write else 0
         subject = self._subjects.admin(call.verb)
         if not call.to_coordinator:
             nodes = self.map.nodes.values() if self.map is not None else ()
@@ -485,6 +495,19 @@ class Session(Router):
         correlation = self._request(subject, call.next_body, call.trace)
         self._calls[correlation] = call
         self._call_timeouts.start(correlation, now_ns + call.next_timeout_ns)
+
+    def _wait_for_window(self, call: PendingCall, now_ns: int) -> None:
+        """Schedule a retry at the call's deadline, which the window brings forward."""
+
+        def on_room(now_ns: int) -> None:
+            self._call_retries.stop(id)
+            self._send_call(call, now_ns)
+
+        if now_ns >= call.deadline_ns:
+            self._retry_call(call, Overloaded(TOO_MANY_CALLS), now_ns)
+            return
+        self._call_retries.start(id := self._next_id(), call.deadline_ns, call)
+        self._call_window.waiting[call] = on_room
 
     def _verb_subject(self, verb: str, node: str, body: bytes) -> str:
         return self._subjects.verb(verb, node)
@@ -522,6 +545,7 @@ class Session(Router):
     def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> PendingCall:
         self._call_timeouts.stop(correlation)
         call = self._calls.pop(correlation)
+        self._release(self._call_window, len(call.body) if call.is_write else 0)
         peer = self.peers[call.node]
         peer.chosen -= 1
         if has_reply:
@@ -619,6 +643,8 @@ class Session(Router):
         failures = [*self._rerouted, *[(call, ShardUnavailable(reason)) for call in calls]]
         self._calls, self._rerouted = {}, []
         self._call_timeouts, self._call_retries = Timers(), Timers()
+        self._call_window.waiting.clear()
+        self._call_window.in_flight_bytes = 0
         for call, failure in failures:
             self._finish_call(call, call.final_error(failure))
 

@@ -149,6 +149,15 @@ class Batch:
         return sum(map(len, self.keys)) + sum(map(len, filter(None, self.values)))
 
     @property
+    def value_bytes(self) -> int:
+        return sum(map(len, filter(None, self.values)))
+
+    @property
+    def is_refresh(self) -> bool:
+        """Whether the batch has only refreshes."""
+        return 0 < self.kinds.count(REFRESH) == len(self.kinds)
+
+    @property
     def extra_time_ns(self) -> int:
         return knobs.extra_time_ns(len(self.keys), self.data_bytes)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 
-from bus_kv.knobs import SECOND_NS
+from bus_kv.knobs import BULK_BYTES, SECOND_NS, WINDOW_BYTES
 from bus_kv.protocol.shard_map import Node, NodeState
 from bus_kv.routing.strategies import STRATEGIES, Candidate
 
@@ -16,8 +16,30 @@ ANY = ""
 _SERVING = (NodeState.UP, NodeState.DRAINING)
 
 
+@dataclass(slots=True, eq=False)
+class SendWindow:
+    """Bounds the bulk writes in flight, so that they wait in their sender, where a refresh can pass them (C15)."""
+
+    bytes_max: int = WINDOW_BYTES
+    in_flight_bytes: int = 0
+    waiting: dict[object, Callable[[int], None]] = field(default_factory=dict)
+    """What waits for room, in order of arrival, with the function that sends it at a given time."""
+
+    @property
+    def is_full(self) -> bool:
+        return self.in_flight_bytes >= self.bytes_max
+
+    def admits(self, size: int) -> bool:
+        return size <= BULK_BYTES or not self.is_full
+
+    def send_waiting(self, now_ns: int) -> None:
+        while self.waiting and not self.is_full:
+            self.waiting.pop(next(iter(self.waiting)))(now_ns)
+
+
 @dataclass(slots=True)
 class PeerState:
+    window: SendWindow
     in_flight: int = 0
     """Number of batches that await its reply."""
     chosen: int = 0
@@ -48,8 +70,8 @@ class PeerState:
 class Peers(defaultdict[str, PeerState]):
     """Node id -> PeerState."""
 
-    def __init__(self) -> None:
-        super().__init__(PeerState)
+    def __init__(self, window_bytes: int = WINDOW_BYTES) -> None:
+        super().__init__(lambda: PeerState(SendWindow(window_bytes)))
         self.silent_groups: dict[str, str] = {}
         """Group -> why its primary is suspected. `bkv.health` reports these."""
         self.use_strategy(None)

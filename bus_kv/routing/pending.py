@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from msgspec import Struct
 
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from_body
-from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, Knobs
+from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, OPS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Traces, Version, select_sparse, select_traces
 from bus_kv.protocol.replies import GroupReply
@@ -199,6 +199,8 @@ class Route(NamedTuple):
     """None for the keyspace's default, if `group` is empty."""
     keyspace: str = ""
     """Set only if `group` is empty."""
+    is_refresh: bool = False
+    """Refreshes have lanes of their own (C15)."""
 
 
 @dataclass(slots=True, eq=False)
@@ -222,6 +224,11 @@ class Lane:
     @property
     def at_one(self) -> bool:
         return self.route.kind == READS and self.route.level == "one"
+
+    @property
+    def next_bytes(self) -> int:
+        """An upper bound of the values in the next batch."""
+        return sum(map(len, filter(None, self.waiting.values[:OPS_MAX])))
 
     def due(self, now_ns: int, knobs: Knobs) -> int:
         """Return how many waiting operations a client should send now. A lone call goes at once (C2).
@@ -369,6 +376,8 @@ class PendingBatch(Retried):
     group: str = ""
     epoch: int = 0
     sent_ns: int = 0
+    sent_bytes: int = 0
+    """Its share of the node's `SendWindow`."""
     give_up_ns: int = 0
     is_suspected: bool = False
     """Whether this attempt has raised a suspicion of the primary."""

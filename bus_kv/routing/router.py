@@ -1,6 +1,6 @@
 """The router sends each operation to its group, and retries until the operation has an outcome.
 
-The client's `Session` and a node's `Gateway` are routers. The rules C1–C14 are in docs/invariants.md.
+The client's `Session` and a node's `Gateway` are routers. The rules C1–C15 are in docs/invariants.md.
 
 1. The session or the gateway appends operations to a lane. There is one lane per group, consistency level and kind.
 2. At the end of the turn, `send` turns the lanes into `PendingBatch`es and sends one message to each node.
@@ -14,6 +14,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from bisect import bisect_right
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, TypeAlias
 from weakref import WeakValueDictionary
 
@@ -30,7 +31,7 @@ from bus_kv.errors import (
     WrongShard,
     from_body,
 )
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, Knobs
+from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS, PAGE_TIMEOUT_MS, WINDOW_BYTES, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
@@ -38,9 +39,9 @@ from bus_kv.protocol.floor import below_floor, floors_in, members_up
 from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
-from bus_kv.routing.peers import ANY, Peers
+from bus_kv.routing.peers import ANY, Peers, SendWindow
 from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
-from bus_kv.subjects import Subjects
+from bus_kv.subjects import REFRESHES, Subjects
 
 Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
 """A batch reply with its results, the reply to a query, or an error."""
@@ -78,21 +79,24 @@ class Router:
         self.timeout_ns, self._is_gateway = timeout_ns, is_gateway
         self._late_ns_max = GATHER_NS_MAX if is_gateway else NEVER_NS
         self._suspect_after_ns = suspect_after_ns(ShardMap(), knobs)
-        self.peers = Peers()
+        self.peers = Peers(WINDOW_BYTES // 2 if is_gateway else WINDOW_BYTES)
         self.outstanding = 0
         """Number of operations, queries and calls without an outcome."""
-        self.dirty: dict[Lane, None] = {}
-        """Lanes to check at the end of this turn."""
+        self.dirty: dict[Lane | SendWindow, None] = {}
+        """Lanes and windows to check at the end of this turn."""
         self._lanes: dict[Route, Lane] = {}
         self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, Lane]] = {}
         """(kind, keyspace, level) -> start, end and lane of the stretch used last. Saves a search of the map."""
         self.outbox: dict[str, list[PendingBatch]] = {}
-        """Node or ANY -> batches to send at the end of this turn."""
+        """Node, its address for refreshes, or ANY -> batches to send at the end of this turn."""
         self._messages: dict[int, dict[int, PendingBatch]] = {}
         """Correlation -> batches in flight, by their position in the message."""
         self._abandoned: dict[int, tuple[str, WeakValueDictionary[int, PendingBatch]]] = {}
         """Correlation -> node and batches of a message that timed out. A late reply can still complete them."""
-        self.timers: Timers[Lane | PendingBatch] = Timers()
+        self.timers: Timers[Lane | PendingBatch | int] = Timers()
+        """A number stands for a message in `_unanswered`."""
+        self._unanswered: dict[int, tuple[SendWindow, int]] = {}
+        """Correlation -> bulk bytes of abandoned attempts. They may still be queued, so they stay in their window."""
         self._id = 0
 
     # ---- 1. accept operations ----
@@ -135,8 +139,11 @@ class Router:
     def send(self, now_ns: int) -> None:
         while self.dirty or self.outbox:
             dirty, self.dirty = self.dirty, {}
-            for lane in dirty:
-                self._send_waiting(lane, now_ns)
+            for item in dirty:
+                if isinstance(item, Lane):
+                    self._send_waiting(item, now_ns)
+                else:
+                    item.send_waiting(now_ns)
             outbox, self.outbox = self.outbox, {}
             for node, batches in outbox.items():
                 # A late reply may have finished a batch since it was queued.
@@ -157,8 +164,12 @@ class Router:
             self._refresh_map(now_ns)
             check_ns = now_ns + MAP_POLL_NS
         else:
-            while lane.waiting.keys and (not self.peers[group.primary].is_blocked or lane.at_one):
+            peer = self.peers[group.primary]
+            while lane.waiting.keys and (not peer.is_blocked or lane.at_one or lane.route.is_refresh):
                 if not (count := self._due(lane, now_ns)):
+                    break
+                if peer.window.is_full and not peer.window.admits(lane.next_bytes):
+                    peer.window.waiting[lane] = partial(self._on_room, lane)
                     break
                 if pending := self._before_send(self._take_batch(lane, count), now_ns):
                     pending.lane = lane
@@ -166,6 +177,12 @@ class Router:
             check_ns = lane.late_ns if lane.late_ns > now_ns else NEVER_NS
         if lane.waiting.keys:
             self.timers.start_by(lane.id, min(check_ns, lane.waiting.deadlines_ns[0]), lane)
+
+    def _on_room(self, lane: Lane, now_ns: int) -> None:
+        """Send what has waited for the window. Refuse what would time out on its way, or nothing would succeed."""
+        if late := bisect_right(lane.waiting.deadlines_ns, now_ns + min(2 * lane.latency_ns, self.timeout_ns // 2)):
+            self._finish(lane.take(late), Overloaded("too many large writes were ahead of this one; send it again"))
+        self._send_waiting(lane, now_ns)
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         """Take up to `count` operations that fit into one message, and number the writes."""
@@ -212,12 +229,15 @@ class Router:
             pending.give_up_ns = min(now_ns + attempt_ns, pending.deadlines_ns[-1])
         self.timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
         self.peers[node].in_flight += 1
+        pending.sent_bytes = pending.batch.value_bytes
+        self.peers[node].window.in_flight_bytes += pending.sent_bytes
         if lane := pending.lane:
             lane.on_sent(pending, now_ns, self._late_ns_max)
             if self.peers[node].is_silent:  # move the lane to the back, so another one probes next
                 self._lanes.pop(lane.route, None)
                 self._lanes[lane.route] = lane
-        self.outbox.setdefault(node, []).append(pending)
+        is_apart = pending.batch.is_refresh and self.map is not None and self.map.format >= 3
+        self.outbox.setdefault(node + REFRESHES if is_apart else node, []).append(pending)
 
     def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
         """Pack batches into messages for a node. With ANY, send each one to the read subject of its first shard."""
@@ -251,6 +271,8 @@ class Router:
 
     def on_response(self, correlation: int, body: bytes | None, now_ns: int) -> bool:
         """Handle a node's replies to some or all batches of a message. Return False if none is expected."""
+        if correlation in self._unanswered:
+            self._release(*self._unanswered.pop(correlation))
         batches, late_node = self._messages.get(correlation, {}), ANY
         if correlation in self._abandoned:
             late_node, late = self._abandoned[correlation]
@@ -344,6 +366,7 @@ class Router:
         pending.is_sent = pending.is_suspected = False
         peer = self.peers[pending.node]
         peer.in_flight -= 1
+        self._release(peer.window, pending.sent_bytes)
         if pending.to_any_replica:
             peer.chosen -= 1
         if peer.is_silent:
@@ -351,6 +374,11 @@ class Router:
                 self._wake_waiting(now_ns + MAP_LAG_NS)
         elif lane is not None and lane.waiting.keys:
             self.dirty[lane] = None
+
+    def _release(self, window: SendWindow, size: int) -> None:
+        window.in_flight_bytes -= size
+        if window.waiting:  # first, so that no lane takes the room out of turn
+            self.dirty = {window: None, **self.dirty}
 
     def _finish(self, pending: PendingBatch, outcome: list[Any] | BusKVError) -> None:
         """Report the results of a batch, or one failure for all of its operations."""
@@ -478,12 +506,26 @@ class Router:
             elif piece.deadlines_ns[0] <= now_ns:
                 late = ShardUnavailable(f"group {group.id} did not reply in time; send it again")
                 self._retry_later(piece, late, now_ns)
-            elif piece.to_any_replica or (
-                group.state is GroupState.ACTIVE and not self.peers[group.primary].is_blocked
-            ):
-                self._enqueue(piece, group, now_ns)
-            else:
+            elif not (piece.to_any_replica or self._may_try(piece, group)):
                 self._retry_later(piece, self._unavailable(group.id), now_ns)
+            elif (window := self.peers[group.primary].window).admits(piece.batch.value_bytes):
+                self._enqueue(piece, group, now_ns)
+            else:  # a retry at its deadline, which the window brings forward
+                piece.id = self._next_id()
+                self.timers.start(piece.id, piece.deadlines_ns[0], piece)
+                window.waiting[piece] = partial(self._retry_now, piece, piece.id)
+
+    def _may_try(self, pending: PendingBatch, group: Group) -> bool:
+        """A silent primary may only be busy. So a new refresh does not compete with bulk writes for the probe (C8)."""
+        if group.state is not GroupState.ACTIVE:
+            return False
+        return not self.peers[group.primary].is_blocked or (pending.batch.is_refresh and not pending.attempts)
+
+    def _retry_now(self, pending: PendingBatch, id: int, now_ns: int) -> None:
+        if pending.id == id:  # otherwise it has been sent or finished since
+            self.timers.stop(id)
+            pending.id = 0
+            self._dispatch(pending, now_ns)
 
     def _on_no_group(self, pending: PendingBatch, shards: ShardMap, now_ns: int) -> None:
         """Fail a batch that no single group can execute. A client first makes sure that its map is current (C14)."""
@@ -509,9 +551,11 @@ class Router:
                 if expired := bisect_right(item.waiting.deadlines_ns, now_ns):
                     self._finish(item.take(expired), self._unavailable(item.route.group))
                 self.dirty[item] = None
+            elif isinstance(item, int):
+                if item in self._unanswered:
+                    self._release(*self._unanswered.pop(item))
             elif not item.is_sent:  # its retry is due
-                item.id = 0
-                self._dispatch(item, now_ns)
+                self._retry_now(item, item.id, now_ns)
             elif item.give_up_ns <= now_ns or self._is_outdated(item):
                 self._abandon_attempt(item, now_ns)
             else:
@@ -549,6 +593,10 @@ class Router:
             late[pending.position] = pending
             if len(self._abandoned) > ABANDONED_MESSAGES_MAX:
                 del self._abandoned[next(iter(self._abandoned))]
+            if pending.sent_bytes > BULK_BYTES:
+                window, size = self._unanswered.get(message, (self.peers[pending.node].window, 0))
+                self._unanswered[message], pending.sent_bytes = (window, size + pending.sent_bytes), 0
+                self.timers.start(self._next_id(), now_ns + self._knobs.client_attempt_ms * MILLISECOND_NS, message)
         self._end_attempt(pending, now_ns)
         pending.note_no_reply()
         self._on_no_reply(pending, f"group {pending.group} does not answer", now_ns)

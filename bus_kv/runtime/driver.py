@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Protocol
 
 from bus_kv.core import machine as m
@@ -63,6 +63,7 @@ class Driver:
         inbox_messages_max: int,
         inbox_wait_ms: int = 1000,
         requests: NatsBus | None = None,
+        apart: Mapping[str, NatsBus] | None = None,
         store: MapStore | None = None,
         log: DiskLog | None = None,
         state: State | None = None,
@@ -76,6 +77,7 @@ class Driver:
         """Create a driver.
 
         - `requests`: a second connection, for incoming requests.
+        - `apart`: the subjects whose requests arrive on yet another connection.
         - `subjects`: for `Subscribe`, channel -> (function from name to subject, queue group).
         - `refuse`: replies to a request that finds the inbox full or has waited too long.
         - `express`: replies to a message that must not wait for a turn, such as a probe.
@@ -86,7 +88,7 @@ class Driver:
         self.machine = machine
         self.halt: m.Halt | None = None
         self._bus, self._clock, self._store, self._log = bus, clock, store, log
-        self._requests = requests or bus
+        self._requests, self._apart = requests or bus, apart or {}
         self._state = state
         self._subjects = subjects or {}
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
@@ -113,7 +115,9 @@ class Driver:
         self._leaving: dict[NatsBus, list[Subscription]] = {}
         """The subscriptions that this turn has ended."""
         self._tasks: set[asyncio.Task[None]] = set()
-        bus.after_read = self._requests.after_read = self._turn_now
+        self._buses = [bus, self._requests, *dict.fromkeys(self._apart.values())]
+        for each in self._buses:
+            each.after_read = self._turn_now
 
     @property
     def waiting(self) -> int:
@@ -166,13 +170,13 @@ class Driver:
                 elif not self._inbox.add(message, now_ns):
                     self._refuse_all([message])
 
-        bus = self._bus_of(channel)
+        bus = self._bus_of(channel, subject)
         return bus.listen(
             subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=channel == m.PLAIN
         )
 
-    def _bus_of(self, channel: str) -> NatsBus:
-        return self._requests if channel in (*m.REQUESTS, m.WEIGHT) else self._bus
+    def _bus_of(self, channel: str, subject: str) -> NatsBus:
+        return self._apart.get(subject, self._requests) if channel in (*m.REQUESTS, m.WEIGHT) else self._bus
 
     def replace(self, machine: m.Machine) -> None:
         """Use another machine from the next `run` on. Queued events are dropped."""
@@ -334,7 +338,7 @@ class Driver:
 
     def _write(self) -> None:
         """Write to the sockets. If a server lags behind, pause the turns, so that the inbox limits the output too."""
-        for bus in (self._bus, self._requests):
+        for bus in self._buses:
             if bus.unsent and bus.write() and not isinstance(self._next_turn, asyncio.Task):
                 if self._next_turn is not None:
                     self._next_turn.cancel()
@@ -370,7 +374,7 @@ class Driver:
             self.offer(query.answer(Failed(str(error))))
 
     def _subscribe(self, effect: m.Subscribe) -> None:
-        key, bus = (effect.channel, effect.name), self._bus_of(effect.channel)
+        key, bus = (effect.channel, effect.name), self._bus_of(effect.channel, effect.name)
         if effect.active:
             if key not in self._subscriptions:
                 subject, queue = self._subjects[effect.channel]
@@ -405,7 +409,7 @@ class Driver:
         """Unsubscribe from these channels. Messages that have already arrived are still delivered."""
         leaving: dict[NatsBus, list[Subscription]] = {}
         for key in [key for key in self._subscriptions if key[0] in channels]:
-            leaving.setdefault(self._bus_of(key[0]), []).append(self._subscriptions.pop(key))
+            leaving.setdefault(self._bus_of(*key), []).append(self._subscriptions.pop(key))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
                 for bus, subscriptions in leaving.items():

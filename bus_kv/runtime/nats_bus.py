@@ -504,14 +504,19 @@ class NatsBus:
         Return False if there were none. Then the limit is too low for this process.
         """
         if self._has_spares:
-            spares = [each for each in self._subscriptions if each.is_spare]
-            sent = sum([each.copies for each in spares])
-            for each in spares:
-                self.set_copies(each, 0)
+            sent = self.drop_spares()
             self._has_spares, self._refused = False, 0
             self._making_room = asyncio.get_running_loop().create_task(self._renew_needed(sent))
         self._refused += 1
         return self._making_room is not None
+
+    def drop_spares(self) -> int:
+        """End all spare subscriptions, and return their number."""
+        spares = [each for each in self._subscriptions if each.is_spare]
+        count = sum([each.copies for each in spares])
+        for each in spares:
+            self.set_copies(each, 0)
+        return count
 
     async def _renew_needed(self, spares: int) -> None:
         """Subscribe again to all that is needed. The server ignores a subscription that it has."""

@@ -35,16 +35,18 @@ type KeyValue struct {
 	nc        *nats.Conn
 	config    Config
 	name      string
+	window    window
 	abandoned sync.Map   // key -> *[]Option, the cancel requests that precede its next write
 	mu        sync.Mutex // guards the fields below, unsent messages and additions to abandoned
 	number    uint64
-	newest    map[bool]*message // the newest shared message of writes (true) and of gets
+	newest    map[lane]*message // the newest shared message
 }
 
 // Connect returns a client that uses nc. It fails unless the keyspace can be read.
 func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
 	config.Keyspace = cmp.Or(config.Keyspace, "default")
-	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[bool]*message{}}
+	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[lane]*message{}}
+	kv.window = window{make(chan struct{}, 1), make(chan struct{}, windowBytes/bulkBytes)}
 	if config.Name != "" {
 		if !regexp.MustCompile(`^[\w.-]{1,31}$`).MatchString(config.Name) {
 			return nil, fail("MALFORMED_REQUEST", "Name must have 1 to 31 letters, digits, _, . and -", false).err()
@@ -370,7 +372,7 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 	return w, nil
 }
 
-// ---- Requests. The rules J1 to J8 are in docs/invariants.md. ----
+// ---- Requests. The rules J1 to J9 are in docs/invariants.md. ----
 
 var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
 var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
@@ -391,15 +393,39 @@ type reply struct {
 	cause                                   error
 }
 
+// lane separates gets, refreshes and other writes.
+type lane struct{ isWrite, changesKeys bool }
+
+const bulkBytes, windowBytes = 16 << 10, 4 << 20
+
+// window bounds the bulk writes in flight, so that a refresh can pass the others (J9). A unit is bulkBytes.
+type window struct{ turn, units chan struct{} }
+
+// enter waits for room, in order of arrival.
+func (w window) enter(bytes int64) (leave func()) {
+	count := min(bytes, windowBytes) / bulkBytes
+	w.turn <- struct{}{}
+	for range count {
+		w.units <- struct{}{}
+	}
+	<-w.turn
+	return func() {
+		for range count {
+			<-w.units
+		}
+	}
+}
+
 // message is one request. Callers may add operations to a shared message until it is sent.
 type message struct {
-	id, verb        string
-	ops             []Option
-	results         []chan *reply
-	callers         []context.Context // each ends when its call returns
-	bytes           int64
-	isWrite, isSent bool
-	done            chan struct{}
+	lane
+	id, verb string
+	ops      []Option
+	results  []chan *reply
+	callers  []context.Context // each ends when its call returns
+	bytes    int64
+	isSent   bool
+	done     chan struct{}
 }
 
 // do executes one operation. It repeats it alone if the mistake may be another caller's (J5).
@@ -445,16 +471,17 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 	kv.mu.Lock()
 	isWrite, newest := len(written) > 0, kv.newest
 	if verb != "" || kv.config.NoBatching {
-		newest = map[bool]*message{}
+		newest = map[lane]*message{}
 	}
-	m := newest[isWrite]
+	kind := lane{isWrite, slices.ContainsFunc(ops, Op.changesKey)}
+	m := newest[kind]
 	if m == nil || m.isSent || m.bytes+bytes > min(kv.nc.MaxPayload(), 1<<20)/2 {
 		kv.number++
 		m = &message{id: fmt.Sprint(kv.name, ":", kv.number), verb: verb, done: make(chan struct{})}
-		go kv.send(m, newest[isWrite], merge(kv.config.Common, Option{"request_id": m.id}, body))
+		go kv.send(m, newest[kind], merge(kv.config.Common, Option{"request_id": m.id}, body))
 	}
 	first := len(m.results)
-	newest[isWrite], m.isWrite, m.bytes = m, isWrite, m.bytes+bytes
+	newest[kind], m.lane, m.bytes = m, kind, m.bytes+bytes
 	m.ops, m.results = append(m.ops, encoded...), append(m.results, own...)
 	m.callers = append(m.callers, ctx)
 	kv.mu.Unlock()
@@ -503,6 +530,9 @@ func (kv *KeyValue) send(m, previous *message, body Option) {
 	kv.mu.Lock()
 	m.isSent = true
 	kv.mu.Unlock()
+	if m.changesKeys && m.bytes > bulkBytes {
+		defer kv.window.enter(m.bytes)()
+	}
 	if len(m.ops) == 1 && m.verb != "batch" && m.verb != "txn" {
 		m.verb, body = m.ops[0]["op"].(string), merge(body, m.ops[0])
 		delete(body, "op")

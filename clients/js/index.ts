@@ -1,5 +1,5 @@
 // A client for bus_kv, with the names and habits of NATS KV's client.
-// The rules J1 to J8 are in docs/invariants.md.
+// The rules J1 to J9 are in docs/invariants.md.
 import { isUtf8 } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -49,6 +49,7 @@ export type WatchOptions = {
 type Fields = Record<string, any>;
 type Waiter = { deadline: number; isDone?: boolean; finish(result: Fields): void };
 type Message = { id: string; isWrite: boolean; ops: Fields[]; waiters: Waiter[]; bytes: number };
+type Kind = "gets" | "refreshes" | "writes";
 /** `open` still takes operations. `newest` resolves when the next message may be sent. */
 type Lane = { open?: Message; newest?: Promise<unknown> };
 
@@ -63,6 +64,7 @@ const FINAL = [
   "QUOTA_EXCEEDED",
 ];
 const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE", purge: "PURGE" };
+const [BULK_BYTES, WINDOW_BYTES] = [16 << 10, 4 << 20];
 const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 
 /** A failure with a code of docs/reference/errors.md. `definite` means that nothing was or will be written. */
@@ -111,7 +113,8 @@ export async function connect(nc: NatsConnection, keyspace = "default", options?
 export class KV {
   #name: string;
   #number = 0;
-  #lanes: { gets: Lane; writes: Lane } = { gets: {}, writes: {} };
+  #lanes: Record<Kind, Lane> = { gets: {}, refreshes: {}, writes: {} };
+  #window = new SendWindow();
   /** By key, the cancel requests that precede its next write (J6). */
   #abandoned = new Map<string, Fields[]>();
 
@@ -346,7 +349,8 @@ export class KV {
     if (signal?.aborted) return notSent("the call was aborted");
 
     const isWrite = written.length > 0;
-    const message = this.#messageFor(verb, body, isWrite, bytes);
+    const kind = written.some(({ op }) => changesKey(op)) ? "writes" : "refreshes";
+    const message = this.#messageFor(verb, body, isWrite ? kind : "gets", bytes);
     const [first, waiters] = [message.waiters.length, [] as Waiter[]];
     const pending = Array.from({ length: count }, () => {
       return new Promise<Fields>((finish) => waiters.push({ deadline, finish }));
@@ -383,16 +387,21 @@ export class KV {
   }
 
   /** Returns the open message if the call may join it. Otherwise schedules a new one (J4). */
-  #messageFor(verb: string, body: Fields, isWrite: boolean, bytes: number): Message {
+  #messageFor(verb: string, body: Fields, kind: Kind, bytes: number): Message {
     const isShared = !verb && this.options.batching !== false;
-    const lane = isShared ? this.#lanes[isWrite ? "writes" : "gets"] : {};
+    const lane = isShared ? this.#lanes[kind] : {};
     const room = Math.min(this.nc.info?.max_payload ?? 0, 2 ** 20) / 2;
-    if (lane.open && (lane.open.bytes += bytes) <= room) return lane.open;
+    if (lane.open && lane.open.bytes + bytes <= room) {
+      lane.open.bytes += bytes;
+      return lane.open;
+    }
     const id = `${this.#name}:${++this.#number}`;
-    const message = (lane.open = { id, isWrite, ops: [], waiters: [], bytes });
+    const message = (lane.open = { id, isWrite: kind !== "gets", ops: [], waiters: [], bytes });
     const sent = Promise.resolve(lane.newest).then(() => {
       if (lane.open === message) lane.open = undefined;
-      return this.#send(message, verb, body);
+      const send = () => this.#send(message, verb, body);
+      const isBulk = kind === "writes" && message.bytes > BULK_BYTES;
+      return isBulk ? this.#window.run(message.bytes, send) : send();
     });
     if (isShared) lane.newest = Promise.race([sent, sleep(5)]);
     return message;
@@ -451,6 +460,27 @@ export class KV {
       // Without permission for the inbox, the request is executed all the same.
       const code = isWrite && cause.operation !== "publish" ? "OUTCOME_UNKNOWN" : "FORBIDDEN";
       return { code, message: `${cause.message}; see \`bus-kv permissions\`` };
+    }
+  }
+}
+
+/** Bounds the bulk writes in flight, so that a refresh can pass the others (J9). */
+class SendWindow {
+  #bytes = 0;
+  #turn = Promise.resolve();
+  #onRoom = () => {};
+
+  /** Calls `send` when there is room, in order of arrival. */
+  async run(bytes: number, send: () => Promise<void>) {
+    await (this.#turn = this.#turn.then(async () => {
+      while (this.#bytes >= WINDOW_BYTES) await new Promise<void>((wake) => (this.#onRoom = wake));
+      this.#bytes += bytes;
+    }));
+    try {
+      await send();
+    } finally {
+      this.#bytes -= bytes;
+      this.#onRoom();
     }
   }
 }

@@ -17,7 +17,7 @@ from typing import Any
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRequest
 from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, QuotaExceeded, ShardUnavailable, WrongShard
-from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, REFRESH_ROOM
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, context_in
@@ -88,6 +88,8 @@ class Gateway(Router):
         """Decode a column of plain requests and route it. Each request gets exactly one reply."""
         node, count = self._node, len(calls.bodies)
         room = ceil(self._operations_max) - self.outstanding if self._bytes <= self._knobs.parked_bytes_max else 0
+        if is_refresh := calls.verb == "refresh":
+            room = REFRESH_ROOM * self._knobs.calls_max - self.outstanding
         if room < count:  # refuse before the cost of decoding
             node.add_effect(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
             if room > 0:
@@ -112,7 +114,7 @@ class Gateway(Router):
         for route, part in self._routes(columns, levels):
             if route.kind == READS and self._read_here(route, part):
                 continue
-            lane = self._open_lane(route)
+            lane = self._open_lane(route._replace(is_refresh=True) if is_refresh else route)
             lane.waiting.add(part)
             self.dirty[lane] = None
 

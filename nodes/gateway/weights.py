@@ -96,7 +96,8 @@ class Weights(TimedComponent):
         is_long = max(map(len, calls.bodies)) > RELAYED_BYTES_MAX or max(map(len, calls.replies)) > REPLY_BYTES_MAX
         if calls.is_direct or calls.headers or is_foreign or is_long or node.config.forbidden():
             return False
-        if calls.scope and not _IS_SCOPE(calls.scope):
+        # A relayed refresh would arrive on the connection of the bulk writes (C15).
+        if calls.verb == "refresh" or (calls.scope and not _IS_SCOPE(calls.scope)):
             return False
         subject = node.config.subjects.verb(calls.verb, self._leader)
         node.add_effect(Relay(f"{subject}.{calls.scope}" if calls.scope else subject, calls.replies, calls.bodies))

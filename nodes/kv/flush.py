@@ -140,10 +140,9 @@ class Flusher:
             return
         self._barriers.append((self.end.last, on_done))
 
-    @property
-    def is_full(self) -> bool:
-        """Whether the backlog is so large that writes must be refused."""
-        return self.bytes * self.replicas > self._unflushed_bytes_max
+    def is_full(self, room: int = 1) -> bool:
+        """Return whether the backlog is so large that writes must be refused. `room` multiplies the limit."""
+        return self.bytes * self.replicas > room * self._unflushed_bytes_max
 
     @property
     def is_behind(self) -> bool:

@@ -202,11 +202,11 @@ class Store:
 
     # ---- step 1: execute a batch ----
 
-    def overload(self) -> BusKVError | None:
-        """Return the error for a new write if the disk is too far behind."""
-        if len(self._parked) > self.knobs.calls_max:
+    def overload(self, room: int = 1) -> BusKVError | None:
+        """Return the error for a new write if the disk is too far behind. `room` multiplies the limits."""
+        if len(self._parked) > room * self.knobs.calls_max:
             return Overloaded(f"group {self.group} has too many writes in flight; send it again")
-        if self.flusher.is_full:
+        if self.flusher.is_full(room):
             return Overloaded(f"the disk of group {self.group} lags behind; send it again")
         return None
 

@@ -32,6 +32,7 @@ from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.backup_sql import measure_backup_sql
+from tests.bench.bulk import measure_bulk
 from tests.bench.compression import measure_compression
 from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
@@ -62,6 +63,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "transactions": (comparisons.measure_transactions, _PUT),
     "watchers": (measure_watchers, _PUT),
     "sessions": (measure_sessions, _PUT),
+    "bulk": (measure_bulk, _PUT),
     "move": (measure_moves, _PUT),
     "move-far": (partial(measure_moves, is_far=True), _PUT),
     "copy": (measure_copy, _PUT),
@@ -115,6 +117,8 @@ async def experiment(
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
     - watchers (Linux): puts with and without --watchers watchers.
     - sessions (Linux): the cores that each process uses for --keys keys, in sessions of 50 with a TTL of 10 s.
+    - bulk (Go, Node.js): --callers put values into one keyspace. The loader and a bystander in each language hold a lock
+      of 10 s in another, and in Python a session too. Without a load, these have at least 7.5 s and 6.7 s left.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.
     - move-far: like move, once, to other nodes.
     - copy (Linux): a replica with all keys is copied to a spare node, alone and then beside writers.
@@ -142,6 +146,7 @@ async def experiment(
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
+    - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
     - `python -m tests.bench sql --keys 3000000`
     - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
     """

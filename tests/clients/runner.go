@@ -53,7 +53,12 @@ var (
 func main() {
 	in, out := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	for c := (call{}); in.Decode(&c) == nil; c = (call{}) {
-		out.Encode(answer(c))
+		if c.In_background {
+			go answer(c)
+			out.Encode(fields{})
+		} else {
+			out.Encode(answer(c))
+		}
 	}
 }
 
@@ -241,11 +246,13 @@ func load(value []byte, callers int64, end time.Time) fields {
 	for i := range callers {
 		running.Go(func() {
 			for time.Now().Before(end) {
-				if _, err := kv.Put(context.Background(), fmt.Sprint(i), value); err == nil {
+				ctx, cancel := context.WithTimeout(context.Background(), timeout)
+				if _, err := kv.Put(ctx, fmt.Sprint(i), value); err == nil {
 					puts.Add(1)
 				} else {
 					failures.Add(1)
 				}
+				cancel()
 			}
 		})
 	}

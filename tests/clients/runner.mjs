@@ -160,6 +160,8 @@ async function answer(call) {
 }
 
 for await (const line of createInterface({ input: process.stdin })) {
-  console.log(JSON.stringify(await answer(JSON.parse(line))));
+  const call = JSON.parse(line);
+  const result = answer(call);
+  console.log(JSON.stringify(call.in_background ? {} : await result));
 }
 await nc?.close();

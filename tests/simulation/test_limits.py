@@ -16,11 +16,11 @@ from tests.simulation.stage import KEYS, TWO_GROUPS, Move, Stage
 
 
 def put(key: str, size: int, **more: str) -> dict[str, Any]:
-    return {"op": "put", "key": key, "value": "1" * size, **more}
+    return {"op": "put", "key": key.encode(), "value": b"1" * size, **more}
 
 
 def delete(key: str, **more: str) -> dict[str, Any]:
-    return {"op": "delete", "key": key, **more}
+    return {"op": "delete", "key": key.encode(), **more}
 
 
 def fill(stage: Stage) -> None:

@@ -137,6 +137,33 @@ async def test_a_claim_without_a_reply_counts_and_silence_loses_the_lock(
     assert lost["error"] == "LOCK_LOST"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("language", OTHERS)
+async def test_a_refresh_passes_the_bulk_writes_of_its_client(cluster: Cluster, key: str, language: str) -> None:
+    root, nats = f"{cluster.root}_bulk_{language}", cluster.bus.client
+    bulk, repeated = set[bytes](), asyncio.Event()
+
+    async def relay(message: Msg) -> None:
+        """Answer no bulk write. The client repeats one when it has sent all others that it may."""
+        if len(message.data) < 100_000:
+            await nats.publish(cluster.root + message.subject.removeprefix(root), message.data, reply=message.reply)
+        elif message.data in bulk:
+            repeated.set()
+        else:
+            bulk.add(message.data)
+
+    subscription = await nats.subscribe(f"{root}.>", cb=relay)
+    await flush(nats)
+    async with connected(cluster, language, root) as runner:
+        revision = (await call(runner, "put", key, "held", ttl_ms=LONG_MS))["revision"]
+        await call(runner, "load", value="x" * 200_000, callers=60, for_ms=LONG_MS, in_background=True)
+        await asyncio.wait_for(repeated.wait(), DEADLINE_S)
+        assert "token" in await call(runner, "lock", key, ttl_ms=LONG_MS)
+        assert "error" not in await call(runner, "refresh", key, revision=revision, ttl_ms=LONG_MS)
+        assert sum(map(len, bulk)) < 5 << 20
+    await subscription.unsubscribe()
+
+
 # ---- the command ----
 
 

@@ -105,13 +105,13 @@ STEP = t.Step(
 
 def samples(format: int) -> dict[str, Sample]:
     """Return a sample of everything that is stored or sent in this format. Add what a new format adds."""
-    return {**_entries(), **_positional(), **_maps(format), **_heartbeats()}
+    return {**_entries(format), **_positional(), **_maps(format), **_heartbeats()}
 
 
 # ---- the log ----
 
 
-def _entries() -> dict[str, Sample]:
+def _entries(format: int) -> dict[str, Sample]:
     done, new, gone = b.ABSENT, b.CREATED, b.DELETED
     decided = STEP._replace(kind=t.COMMITTED).encode()
     writes = {
@@ -137,6 +137,9 @@ def _entries() -> dict[str, Sample]:
         "refresh": _write([(b.REFRESH, None, b.REFRESHED)], conditions={0: (5, 6)}, ttls_ms={0: 1000}),
         "purge": _write([(b.PURGE, None, gone), (b.PURGE, None, b.PURGED_ABSENT)]),
     }
+    if format >= 3:
+        grown = STEP._replace(kind=t.COMMITTED).encode({b"prefix": -7})
+        writes["decision with growth"] = _write([(b.DECIDE, b"print", done), (b.TXN_STEP, grown, done)], atomic=True)
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()
