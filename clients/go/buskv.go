@@ -35,15 +35,18 @@ type KeyValue struct {
 	nc        *nats.Conn
 	config    Config
 	name      string
+	window    window
 	abandoned sync.Map   // key -> *[]Option, the cancel requests that precede its next write
 	mu        sync.Mutex // guards the fields below, unsent messages and additions to abandoned
 	number    uint64
-	newest    map[bool]*message // the newest shared message of writes (true) and of gets
+	newest    map[lane]*message // the newest shared message
 }
 
 // Connect returns a client that uses nc. It fails unless the keyspace can be read.
 func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
-	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[bool]*message{}}
+	config.Keyspace = cmp.Or(config.Keyspace, "default")
+	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[lane]*message{}}
+	kv.window = window{make(chan struct{}, 1), make(chan struct{}, windowBytes/bulkBytes)}
 	if config.Name != "" {
 		if !regexp.MustCompile(`^[\w.-]{1,31}$`).MatchString(config.Name) {
 			return nil, fail("MALFORMED_REQUEST", "Name must have 1 to 31 letters, digits, _, . and -", false).err()
@@ -132,6 +135,9 @@ func KeyTTL(ttl time.Duration) Option { return Option{"ttl_ms": ttl.Milliseconds
 
 // LastRevision makes a write fail unless the key is at this revision.
 func LastRevision(revision Revision) Option { return versionField("if_version", revision) }
+
+// InKeyspace applies an operation of Txn to another keyspace. The user needs the rights of all keyspaces.
+func InKeyspace(name string) Option { return Option{"keyspace": name} }
 
 // Prefix, Start, End and Reverse apply to Keys and Scan. A range includes start and excludes end.
 func Prefix(prefix string) Option { return field("prefix", prefix) }
@@ -279,10 +285,28 @@ func (kv *KeyValue) Batch(ctx context.Context, ops ...Op) []*Entry {
 func (kv *KeyValue) Txn(ctx context.Context, reads map[string]Revision, ops ...Op) ([]*Entry, error) {
 	checks := []Option{}
 	for key, revision := range reads {
-		checks = append(checks, merge(field("key", key), versionField("version", revision)))
+		check := versionField("version", revision)
+		if rest, ok := strings.CutPrefix(key, qualified); ok {
+			check["keyspace"], key, _ = strings.Cut(rest, "/")
+		}
+		checks = append(checks, merge(field("key", key), check))
 	}
-	r := kv.call(ctx, "txn", Option{"reads": checks}, ops...)[0]
+	body := Option{"reads": checks}
+	if slices.ContainsFunc(checks, kv.isForeign) || slices.ContainsFunc(ops, func(op Op) bool { return kv.isForeign(op.Option) }) {
+		body["keyspace"] = kv.config.Keyspace
+	}
+	r := kv.call(ctx, "txn", body, ops...)[0]
 	return entries(r.Results), r.err()
+}
+
+// qualified begins a key in the reads of Txn that continues with "<keyspace>/<key>". It is random, so no real key does.
+var qualified = rand.Text()
+
+func (kv *KeyValue) isForeign(fields Option) bool { return kv.keyspaceOf(fields) != kv.config.Keyspace }
+
+func (kv *KeyValue) keyspaceOf(fields Option) string {
+	name, _ := fields["keyspace"].(string)
+	return cmp.Or(name, kv.config.Keyspace)
 }
 
 // KeyWatcher delivers the changes of a Watch. Updates is closed after Stop or a failure, and Err
@@ -348,7 +372,7 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 	return w, nil
 }
 
-// ---- Requests. The rules J1 to J8 are in docs/invariants.md. ----
+// ---- Requests. The rules J1 to J9 are in docs/invariants.md. ----
 
 var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
 var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
@@ -369,15 +393,39 @@ type reply struct {
 	cause                                   error
 }
 
+// lane separates gets, refreshes and other writes.
+type lane struct{ isWrite, changesKeys bool }
+
+const bulkBytes, windowBytes = 16 << 10, 4 << 20
+
+// window bounds the bulk writes in flight, so that a refresh can pass the others (J9). A unit is bulkBytes.
+type window struct{ turn, units chan struct{} }
+
+// enter waits for room, in order of arrival.
+func (w window) enter(bytes int64) (leave func()) {
+	count := min(bytes, windowBytes) / bulkBytes
+	w.turn <- struct{}{}
+	for range count {
+		w.units <- struct{}{}
+	}
+	<-w.turn
+	return func() {
+		for range count {
+			<-w.units
+		}
+	}
+}
+
 // message is one request. Callers may add operations to a shared message until it is sent.
 type message struct {
-	id, verb        string
-	ops             []Option
-	results         []chan *reply
-	callers         []context.Context // each ends when its call returns
-	bytes           int64
-	isWrite, isSent bool
-	done            chan struct{}
+	lane
+	id, verb string
+	ops      []Option
+	results  []chan *reply
+	callers  []context.Context // each ends when its call returns
+	bytes    int64
+	isSent   bool
+	done     chan struct{}
 }
 
 // do executes one operation. It repeats it alone if the mistake may be another caller's (J5).
@@ -404,7 +452,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 			maps.Copy(encoded[len(encoded)-1], field("value", string(op.Value)))
 		}
 		if op.Verb != "get" {
-			written = append(written, op.Key)
+			written = append(written, kv.keyspaceOf(op.Option)+" "+op.Key)
 		}
 		bytes += int64(400 + len(op.Key) + len(op.Value))
 		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.changesKey() { // J6
@@ -423,16 +471,17 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 	kv.mu.Lock()
 	isWrite, newest := len(written) > 0, kv.newest
 	if verb != "" || kv.config.NoBatching {
-		newest = map[bool]*message{}
+		newest = map[lane]*message{}
 	}
-	m := newest[isWrite]
+	kind := lane{isWrite, slices.ContainsFunc(ops, Op.changesKey)}
+	m := newest[kind]
 	if m == nil || m.isSent || m.bytes+bytes > min(kv.nc.MaxPayload(), 1<<20)/2 {
 		kv.number++
 		m = &message{id: fmt.Sprint(kv.name, ":", kv.number), verb: verb, done: make(chan struct{})}
-		go kv.send(m, newest[isWrite], merge(kv.config.Common, Option{"request_id": m.id}, body))
+		go kv.send(m, newest[kind], merge(kv.config.Common, Option{"request_id": m.id}, body))
 	}
 	first := len(m.results)
-	newest[isWrite], m.isWrite, m.bytes = m, isWrite, m.bytes+bytes
+	newest[kind], m.lane, m.bytes = m, kind, m.bytes+bytes
 	m.ops, m.results = append(m.ops, encoded...), append(m.results, own...)
 	m.callers = append(m.callers, ctx)
 	kv.mu.Unlock()
@@ -452,8 +501,11 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 	for i, op := range ops { // J6
 		if op.changesKey() && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
 			cancels := []Option{merge(field("key", op.Key), Option{"index": first + i})}
-			if verb == "txn" { // its lowest key decides it
-				cancels[0] = field("key", slices.Min(written))
+			if verb == "txn" { // the lowest key in its first keyspace decides it
+				keyspace, home, _ := strings.Cut(slices.Min(written), " ")
+				if cancels[0] = field("key", home); keyspace != kv.config.Keyspace {
+					cancels[0]["keyspace"] = keyspace
+				}
 			}
 			cancels[0]["request_id"] = m.id
 			kv.mu.Lock()
@@ -478,6 +530,9 @@ func (kv *KeyValue) send(m, previous *message, body Option) {
 	kv.mu.Lock()
 	m.isSent = true
 	kv.mu.Unlock()
+	if m.changesKeys && m.bytes > bulkBytes {
+		defer kv.window.enter(m.bytes)()
+	}
 	if len(m.ops) == 1 && m.verb != "batch" && m.verb != "txn" {
 		m.verb, body = m.ops[0]["op"].(string), merge(body, m.ops[0])
 		delete(body, "op")
@@ -538,8 +593,10 @@ func (kv *KeyValue) whole(m *message, body Option, timeout time.Duration) *reply
 
 // attempt sends a message once (J2). It turns the errors of NATS into failures.
 func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *reply {
-	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + cmp.Or(kv.config.Keyspace, "default")
-	if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
+	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + kv.config.Keyspace
+	if body["keyspace"] != nil && (m.verb == "txn" || m.verb == "cancel") {
+		subject = strings.TrimSuffix(subject, "."+kv.config.Keyspace) // it would admit no other keyspace
+	} else if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
 		subject += ".read" // a read-only user may use only this subject
 	} else if m.verb == "scan" || m.verb == "history" || m.verb == "changes" {
 		timeout += 2 * time.Second

@@ -202,11 +202,11 @@ class Store:
 
     # ---- step 1: execute a batch ----
 
-    def overload(self) -> BusKVError | None:
-        """Return the error for a new write if the disk is too far behind."""
-        if len(self._parked) > self.knobs.calls_max:
+    def overload(self, room: int = 1) -> BusKVError | None:
+        """Return the error for a new write if the disk is too far behind. `room` multiplies the limits."""
+        if len(self._parked) > room * self.knobs.calls_max:
             return Overloaded(f"group {self.group} has too many writes in flight; send it again")
-        if self.flusher.is_full:
+        if self.flusher.is_full(room):
             return Overloaded(f"the disk of group {self.group} lags behind; send it again")
         return None
 
@@ -281,7 +281,9 @@ class Store:
             disk = None  # requests from disk are valid only until the next flush ends (F3)
         old = self._dedup.cold(batch) if disk is None else []
         records, is_hot = self.latest(batch.keys)
-        repeats = self._dedup.seen(batch, disk) if not (is_hot or old) and batch.has_commands else ()
+        # A repeated command needs no value, except for the vote of a hold.
+        may_skip = not (is_hot or old) and batch.has_commands and batch.kinds[0] != b.TXN_STEP
+        repeats = self._dedup.seen(batch, disk) if may_skip else ()
         cold = [] if is_hot else self._cold(request, batch, records, repeats)
         if request.is_impatient and (old or cold):
             self._refuse_cold(request, sorted({*old, *cold}))

@@ -32,6 +32,7 @@ class Caller:
 
     def __init__(self, key: HotKey, function_s: float) -> None:
         self.sizes, self.key_locks, self._key, self._function_s = Sizes(1 << 20), KeyLocks(), key, function_s
+        self.timeout_s = None
         self.handle = KeyspaceHandle[int](cast("Any", self), "default", int)
 
     async def get_many(self, *_: object, **__: object) -> list[Entry]:

@@ -168,7 +168,7 @@ def test_a_value_that_loses_nothing_is_accepted(value: object) -> None:
 
 
 async def updated(kind: Any, stored: str, function: Callable[[Any], Any]) -> str:
-    db = AsyncMock(key_locks=KeyLocks())
+    db = AsyncMock(key_locks=KeyLocks(), timeout_s=None)
     db.get_many.return_value = [Entry(b"k", stored.encode(), (1, 1))]
     await KeyspaceHandle[Any](db, "default", kind).update("k", function)
     return str(db.put.call_args.args[1], "utf-8")
