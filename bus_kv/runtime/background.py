@@ -102,14 +102,15 @@ class Background(Generic[T]):
 
     def submit(self, work: Callable[[], Awaitable[Result]]) -> Future[Result]:
         """Schedule `await work()`. Raises ClientClosed after the exit."""
-        future = Future[Result]()
+        future, tasks = Future[Result](), list[asyncio.Task[Result]]()
 
         def start() -> None:
-            task = asyncio.create_task(_awaited(work))
-            task.add_done_callback(finish)
-            future.add_done_callback(lambda _: self._cancel([task]) if future.cancelled() else None)
+            tasks.append(asyncio.create_task(_awaited(work)))
+            tasks[0].add_done_callback(finish)
+            future.add_done_callback(lambda _: self._cancel(tasks) if future.cancelled() else None)
 
         def finish(task: asyncio.Task[Result]) -> None:
+            tasks.clear()
             if task.cancelled():
                 future.cancel()
             if not future.set_running_or_notify_cancel():
@@ -131,14 +132,21 @@ class Background(Generic[T]):
             raise RuntimeError("a callback must not wait for this client: use get_async, put_async")
         queue, pid = calls or SimpleQueue(), os.getpid()
         tasks: list[asyncio.Task[Result]] = []
+        results: list[Result] = []
+        errors: list[BaseException] = []
 
         def start() -> None:
             tasks.append(asyncio.create_task(_awaited(work)))
             tasks[0].add_done_callback(finish)
 
         def finish(task: asyncio.Task[Result]) -> None:
-            if not task.cancelled():
-                task.exception()  # mark as retrieved: the caller may have left
+            tasks.clear()  # freeing a task runs a callback, which would swallow Ctrl-C in the caller's thread
+            if task.cancelled():
+                errors.append(OutcomeUnknown("the client was closed during the call", retriable=False))
+            elif (error := task.exception()) is not None:
+                errors.append(error)
+            else:
+                results.append(task.result())
             queue.put(None)
 
         try:
@@ -150,9 +158,9 @@ class Background(Generic[T]):
         except BaseException:
             self._cancel(tasks)
             raise
-        if tasks[0].cancelled():
-            raise OutcomeUnknown("the client was closed during the call", retriable=False)
-        return tasks[0].result()
+        if errors:
+            raise errors.pop()
+        return results[0]
 
     def _cancel(self, tasks: list[asyncio.Task[Result]]) -> None:
         with suppress(ClientClosed):
