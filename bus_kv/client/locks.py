@@ -6,6 +6,7 @@ Each has one task that owns its keys and deletes them when it is cancelled. So a
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
@@ -17,6 +18,7 @@ from typing import ClassVar, Generic, Protocol, Self
 from typing_extensions import TypeVar
 
 from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, check_kind, check_scope, check_whole
+from bus_kv.client.queries import TimeLimit
 from bus_kv.client.results import Count, Entry, Receipt
 from bus_kv.client.watch import Watch
 from bus_kv.coordination.keeper import SESSION_BEAT, TTL_MS_MIN, Keeper
@@ -61,6 +63,7 @@ class KeyClient(Protocol):
 
     sizes: Sizes
     tenures: Tenures
+    timeout_s: float | None
 
     async def get(self, key: Text, *, consistency: str | None, keyspace: str) -> Entry: ...
 
@@ -88,10 +91,10 @@ class Tenures:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def end(self) -> None:
+    async def end(self, wait_s: float) -> None:
         """End all before the client closes, and give them time to delete their keys."""
         if owners := [owner for tenure in [*self.open] if (owner := tenure._on_close())]:
-            await asyncio.wait(owners, timeout=RELEASE_S)
+            await asyncio.wait(owners, timeout=wait_s)
 
     def cancel(self) -> None:
         for task in self._tasks:
@@ -152,6 +155,11 @@ class Tenure:
         self._cancellations = 0
         """Those that the block's task had when it entered."""
         self._has_cancelled = self._is_given_up = False
+        self._pid = os.getpid()
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._pid != os.getpid()
 
     async def _take(self) -> None:
         """Get the keys."""
@@ -161,6 +169,8 @@ class Tenure:
         raise NotImplementedError
 
     async def _begin(self) -> None:
+        if self._is_inherited:
+            self.check()
         if self._owner is not None or self._is_given_up:
             raise RuntimeError(f"this object for {self._what} has been used: get a new one from the client")
         loop = asyncio.get_running_loop()
@@ -188,7 +198,8 @@ class Tenure:
         finally:
             self._refuse(ClientClosed(_CLOSED))
             self._db.tenures.open.discard(self)
-            await self._delete()
+            if not self._is_inherited:
+                await self._delete()
 
     def _refuse(self, error: Exception) -> None:
         if not self._begun.done():
@@ -196,12 +207,14 @@ class Tenure:
 
     async def _end(self, wait_s: float = RELEASE_S) -> None:
         """Delete the keys. If another task runs the block, cancel that, and let its end delete them."""
+        if self._is_inherited:
+            return
         self._keeper.end("it was given up")
         if self._block in (None, asyncio.current_task()):
             self._block, self._is_given_up = None, True
             self._stop_owner()
         if self._owner is not None:
-            await asyncio.wait([self._owner], timeout=wait_s)
+            await asyncio.wait([self._owner], timeout=min(self._db.timeout_s or wait_s, wait_s))
 
     def _stop_owner(self) -> None:
         if self._owner and self in self._db.tenures.open:  # a second cancellation would interrupt the deletion
@@ -210,6 +223,8 @@ class Tenure:
             self._owner.cancel()
 
     def _why_ended(self) -> str:
+        if self._is_inherited:
+            return "it belongs to the process that this one was forked from"
         return self._keeper.why_ended() or ("" if self._has_begun else "it has not begun")
 
     def check(self) -> None:
@@ -378,9 +393,10 @@ class Election:
         """End the newest campaign of this object, as `Lock.release` does. The end of its block does so too."""
         await self._newest.release()
 
-    async def leader(self) -> Leader | None:
+    async def leader(self, *, timeout_s: float | None = None) -> Leader | None:
         """Return the leader, or None. A leader that has died is returned until its TTL ends."""
-        return _leader((await self._db.get(self._key, consistency="quorum", keyspace=self._keyspace)).value)
+        get = TimeLimit(timeout_s).on(self._db.get)
+        return _leader((await get(self._key, consistency="quorum", keyspace=self._keyspace)).value)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the leader, and then each later one. None means that nobody leads. It waits out any outage."""
@@ -433,34 +449,50 @@ class KeySession(Tenure, Generic[Stored]):
         """Delete the keys that nobody else has changed. This never fails: a key that is not deleted expires."""
         await self._end()
 
-    async def put(self, key: Text, value: Stored, *, if_absent: bool = False) -> Receipt:
+    async def put(
+        self, key: Text, value: Stored, *, if_absent: bool = False, timeout_s: float | None = None
+    ) -> Receipt:
         """Write a key, and keep it alive. This also refreshes the other keys, so write many with `put_many`.
 
-        Raises SessionLost, or the errors of `Client.put`. After OutcomeUnknown the key is not kept: put it again.
+        Raises SessionLost, or the errors of `Client.put`. After OutcomeUnknown the key may not be kept: put it again.
         """
-        return (await self.put_many({key: value}, if_absent=if_absent))[0]
+        return (await self.put_many({key: value}, if_absent=if_absent, timeout_s=timeout_s))[0]
 
-    async def put_many(self, items: Mapping[Key, Stored], *, if_absent: bool = False) -> list[Receipt]:
+    async def put_many(
+        self, items: Mapping[Key, Stored], *, if_absent: bool = False, timeout_s: float | None = None
+    ) -> list[Receipt]:
         """Write keys as `put` does, not atomically. A session has at most 1,000 keys."""
         values = {as_key(key): self._encode(key, value) for key, value in items.items()}
         b.check_values([*values.values()], self._db.sizes.value)
-        return await self._change(values, as_condition(b.LEFT_OUT, if_absent=if_absent), [])
+        return await self._change(values, as_condition(b.LEFT_OUT, if_absent=if_absent), [], timeout_s)
 
-    async def delete(self, key: Text) -> None:
+    async def delete(self, key: Text, *, timeout_s: float | None = None) -> None:
         """Delete a key of the session. Other keys are left alone. After an error, the key expires."""
         with suppress(PreconditionFailed):
-            await self._change({}, b.LEFT_OUT, [as_key(key)])
+            await self._change({}, b.LEFT_OUT, [as_key(key)], timeout_s)
 
-    async def _change(self, values: dict[bytes, bytes], condition: Condition, deleted: list[bytes]) -> list[Receipt]:
+    async def _change(
+        self, values: dict[bytes, bytes], condition: Condition, deleted: list[bytes], timeout_s: float | None
+    ) -> list[Receipt]:
         async def change() -> Sequence[object]:
-            async with self._changing:
+            try:
                 self.check()
                 if len(self._keeper.versions.keys() | values.keys()) > SESSION_KEYS_MAX:
                     raise MalformedRequest(f"a session has at most {SESSION_KEYS_MAX} keys: open another one")
                 return await (self._keeper.put(values, condition) if values else self._keeper.delete(deleted))
+            finally:
+                self._changing.release()
 
-        # The session has to learn the new versions even if the caller is cancelled.
-        outcomes = await asyncio.shield(change())
+        self.check()
+        error: BusKVError = ShardUnavailable("an earlier change of the session has no reply yet; send it again")
+        try:
+            async with asyncio.timeout(TimeLimit(timeout_s, self._db.timeout_s).left_s):
+                await self._changing.acquire()
+                error = OutcomeUnknown("no reply came in time, and the session keeps trying; write the key again")
+                # The session has to learn the new versions even if the caller stops waiting.
+                outcomes = await asyncio.shield(change())
+        except TimeoutError:
+            raise error from None
         for outcome in outcomes:
             if isinstance(outcome, BusKVError):
                 raise outcome.advising("write the key again") if isinstance(outcome, OutcomeUnknown) else outcome

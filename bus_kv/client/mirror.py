@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from contextlib import suppress
 from typing import Generic, Protocol, Self, TypeVar
 
 from bus_kv.client.arguments import Text
@@ -19,6 +20,7 @@ V = TypeVar("V")
 
 RETRY_S = 1.0
 """Pause after a failure that the watch itself has given up on."""
+SYNC_S = 10.0
 CONFIRM_S = 60.0
 """A mirror that trails its writers by less than this still proves its age."""
 PAUSE_S, PAUSE_S_MAX = 0.005, 0.5
@@ -51,11 +53,18 @@ class Mirror(Mapping[str, V]):
     changes of a transaction may arrive one by one. All readers share the values, so do not modify them.
     """
 
-    def __init__(self, new_watch: NewWatch, decode: Callable[[bytes, bytes], V], sync_interval_s: float) -> None:
+    def __init__(
+        self,
+        new_watch: NewWatch,
+        decode: Callable[[bytes, bytes], V],
+        sync_interval_s: float,
+        timeout_s: float | None = None,
+    ) -> None:
         if not sync_interval_s > 0:
             raise ValueError("sync_interval_s must be a positive number of seconds")
         self._new_watch, self._decode, self._interval_s = new_watch, decode, sync_interval_s
         self._contents = _Contents[V](new_watch(None, values=True, keys_only=False))
+        self._timeout_s = timeout_s or SYNC_S
         self._complete_ns = 0
         """The mirror has every write that was acknowledged before this time (C13)."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -64,12 +73,27 @@ class Mirror(Mapping[str, V]):
         if self._tasks:
             raise RuntimeError("this mirror is already open")
         await self._load()
-        works = self._follow, self._confirm
-        self._tasks = [asyncio.create_task(self._repeat(work), name="bus_kv mirror") for work in works]
+        self._start()
         return self
 
+    def _start(self) -> None:
+        works = self._follow, self._confirm
+        self._tasks = [asyncio.create_task(self._repeat(work), name="bus_kv mirror") for work in works]
+
+    async def _resume(self, *, catches_up: bool) -> None:
+        """Continue in a forked child."""
+        if not self._tasks:
+            return
+        if self._tasks[0].get_loop() is not asyncio.get_running_loop():
+            # The fork may have come between a fetch and the end of `_apply`.
+            self._contents.watch = self._new_watch(self._contents.cursor, values=False, keys_only=False)
+            self._start()
+        if catches_up:
+            with suppress(BusKVError):
+                await self.sync()
+
     async def __aexit__(self, *_: object) -> None:
-        tasks, self._tasks = self._tasks, []
+        tasks, self._tasks = [task for task in self._tasks if task.get_loop() is asyncio.get_running_loop()], []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -77,7 +101,7 @@ class Mirror(Mapping[str, V]):
     # ---- reading. Any thread may do it, so each method takes the dictionary in one step. ----
 
     def __getitem__(self, key: Text) -> V:
-        return self._loaded.values[_name(key) if isinstance(key, bytes) else key]
+        return self._loaded.values[_name(bytes(key)) if isinstance(key, (bytes, bytearray, memoryview)) else key]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._loaded.values.copy())
@@ -111,19 +135,24 @@ class Mirror(Mapping[str, V]):
             raise RuntimeError("this mirror is not loaded: use it in a `with` block")
         return self._contents
 
-    async def sync(self, timeout_s: float = 10.0) -> None:
+    async def sync(self, timeout_s: float | None = None) -> None:
         """Wait until the mirror has every write that was acknowledged before this call, at QUORUM or ALL.
 
-        Raises ShardUnavailable after `timeout_s` seconds.
+        Raises ShardUnavailable after `timeout_s` seconds. The default is that of `connect`, or 10.
         """
         if not self._tasks:
             raise RuntimeError("this mirror is not open: use it in a `with` block")
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
         asked_ns, pause_s = uptime_ns(), PAUSE_S
         try:
             async with asyncio.timeout(timeout_s):
                 # A new watch begins at the position that each primary confirms (W4).
-                goal = (await self._new_watch(None, values=False, keys_only=True)).cursor
-                assert goal is not None, "the watch has begun"
+                watch = self._new_watch(None, values=False, keys_only=True)
+                while not (goal := watch.cursor):
+                    try:
+                        await watch
+                    except ShardUnavailable:  # the limit of a request may be shorter than `timeout_s`
+                        await asyncio.sleep(PAUSE_S_MAX)
                 while self._complete_ns < asked_ns and not await self._has_reached(Cursor.decode(goal)):
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, PAUSE_S_MAX)

@@ -504,14 +504,19 @@ class NatsBus:
         Return False if there were none. Then the limit is too low for this process.
         """
         if self._has_spares:
-            spares = [each for each in self._subscriptions if each.is_spare]
-            sent = sum([each.copies for each in spares])
-            for each in spares:
-                self.set_copies(each, 0)
+            sent = self.drop_spares()
             self._has_spares, self._refused = False, 0
             self._making_room = asyncio.get_running_loop().create_task(self._renew_needed(sent))
         self._refused += 1
         return self._making_room is not None
+
+    def drop_spares(self) -> int:
+        """End all spare subscriptions, and return their number."""
+        spares = [each for each in self._subscriptions if each.is_spare]
+        count = sum([each.copies for each in spares])
+        for each in spares:
+            self.set_copies(each, 0)
+        return count
 
     async def _renew_needed(self, spares: int) -> None:
         """Subscribe again to all that is needed. The server ignores a subscription that it has."""
@@ -622,7 +627,7 @@ class NatsBus:
         except (NatsError, TimeoutError, OSError) as error:
             raise BusError(f"JetStream stream {stream} cannot be read: {reason_of(error)}") from None
 
-    async def close(self) -> None:
+    async def close(self, deadline_s: float = 2.0) -> None:
         self._closing = True
         for task in (self._reopening, self._making_room):
             if task is not None:
@@ -632,7 +637,7 @@ class NatsBus:
         self.write()
         # uvloop raises RuntimeError for a closing transport while the server is down.
         with contextlib.suppress(TimeoutError, NatsError, OSError, RuntimeError):
-            async with _timeout(2.0):
+            async with _timeout(deadline_s):
                 await self._client.close()
 
 

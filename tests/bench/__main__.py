@@ -32,10 +32,12 @@ from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.backup_sql import measure_backup_sql
+from tests.bench.bulk import measure_bulk
 from tests.bench.compression import measure_compression
 from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
+from tests.bench.hot_key import measure_hot_key
 from tests.bench.machines import measure_machines
 from tests.bench.move import measure_copy, measure_moves
 from tests.bench.regions import measure_regions
@@ -60,8 +62,10 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "idle": (comparisons.measure_idle, _PUT),
     "doubled": (comparisons.measure_doubled, _PUT_GET),
     "transactions": (comparisons.measure_transactions, _PUT),
+    "hot-key": (measure_hot_key, _PUT),
     "watchers": (measure_watchers, _PUT),
     "sessions": (measure_sessions, _PUT),
+    "bulk": (measure_bulk, _PUT),
     "move": (measure_moves, _PUT),
     "move-far": (partial(measure_moves, is_far=True), _PUT),
     "copy": (measure_copy, _PUT),
@@ -113,8 +117,11 @@ async def experiment(
       node, and the time from kill -9 of the primary until every shard has accepted a write.
     - doubled: twice the nodes in two groups, and one group.
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
+    - hot-key: processes and tasks add to one key by `update` or `run`. It counts their attempts and failures.
     - watchers (Linux): puts with and without --watchers watchers.
     - sessions (Linux): the cores that each process uses for --keys keys, in sessions of 50 with a TTL of 10 s.
+    - bulk (Go, Node.js): --callers put values into one keyspace. The loader and a bystander in each language hold a lock
+      of 10 s in another, and in Python a session too. Without a load, these have at least 7.5 s and 6.7 s left.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.
     - move-far: like move, once, to other nodes.
     - copy (Linux): a replica with all keys is copied to a spare node, alone and then beside writers.
@@ -142,6 +149,7 @@ async def experiment(
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
+    - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
     - `python -m tests.bench sql --keys 3000000`
     - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
     """

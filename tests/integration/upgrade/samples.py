@@ -141,6 +141,9 @@ def _entries(format: int) -> dict[str, Sample]:
         for cause, outcome in ((t.ABORTED_BY_CONFLICT, b.CONFLICTED), (t.ABORTED_BY_QUOTA, b.OVER_QUOTA)):
             step = STEP._replace(kind=cause).encode()
             writes[f"abort by {cause}"] = _write([(b.DECIDE, None, outcome), (b.ABORT, step, outcome)], atomic=True)
+    if format >= 3:
+        grown = STEP._replace(kind=t.COMMITTED).encode({b"prefix": -7})
+        writes["decision with growth"] = _write([(b.DECIDE, b"print", done), (b.TXN_STEP, grown, done)], atomic=True)
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()

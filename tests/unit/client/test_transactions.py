@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from bus_kv.client.contention import KeyLocks
 from bus_kv.client.results import Entry
-from bus_kv.client.transactions import KeyLocks, Transaction, run_in_transaction
+from bus_kv.client.transactions import Transaction, run_in_transaction
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, PreconditionFailed
 from bus_kv.protocol.batch import Sizes
 
@@ -22,7 +23,7 @@ class Cluster:
     """Holds every key at version (3, 7). The first commits fail with the given errors."""
 
     def __init__(self, *failures: BusKVError) -> None:
-        self.sizes, self.key_locks = Sizes(1 << 20), KeyLocks()
+        self.sizes, self.key_locks, self.timeout_s = Sizes(1 << 20), KeyLocks(), None
         self.asked: list[dict[str, Any]] = []
         self._failures = [*failures]
 
