@@ -66,6 +66,8 @@ def _fields(value: Any) -> dict[Step, Any] | None:
         return {name: getattr(value, name) for name in value.__struct_fields__}
     if dataclasses.is_dataclass(value):
         return {own.name: getattr(value, own.name, _ABSENT) for own in dataclasses.fields(value) if own.compare}
+    if hasattr(value, "__attrs_attrs__"):
+        return {own.name: getattr(value, own.name, _ABSENT) for own in value.__attrs_attrs__ if own.eq}
     if hasattr(type(value), "model_fields"):
         declared = {name: getattr(value, name, _ABSENT) for name in type(value).model_fields}
         return {**declared, **(value.model_extra or {}), **(value.__pydantic_private__ or {})}
@@ -160,7 +162,7 @@ def _detail(parent: Part, step: Step) -> Detail:
 
 
 def _is_same_kind(new: Part, old: Part) -> bool:
-    if isinstance(new.value, Mapping) and isinstance(old.value, Mapping):
+    if (new.is_list and old.is_list) or (isinstance(new.value, Mapping) and isinstance(old.value, Mapping)):
         return True
     return type(new.value) is type(old.value) and type(new.written) is type(old.written)
 
@@ -172,18 +174,28 @@ def _origins(new: Part, old: Part, path: list[Step]) -> dict[Step, Part]:
     """
     added, removed = {**new.parts}, {**old.parts}
     origins = _pair(added, removed, lambda part: id(part if part.value is None else part.value))
-    origins |= _pair(added, removed, lambda part: msgspec.json.encode(part.written))
-    copies = {**added}
+    copies = {**added} if len(new.parts) == len(old.parts) else {}
+    equal = _pair(added, removed, lambda part: msgspec.json.encode(part.written))
     counts = Counter(map(_first_field, old.parts.values())) | Counter(map(_first_field, new.parts.values()))
-    origins |= _pair(added, removed, lambda part: first if counts[first := _first_field(part)] == 1 else part)
-    for i, gone in removed.items():
-        heir = (copies if len(new.parts) == len(old.parts) else added).get(i)
-        if heir and _is_same_kind(heir, gone) and _has_unknown(gone):
-            shared = [step for step, part in heir.parts.items() if _steps(gone.written).get(step) == part.written]
-            if shared or len(heir.parts) == 1:
-                advice = "change it in place, or remove it in an update of its own"
-                raise DataLoss([*path, i], f"it replaces a similar item with fields that this type lacks: {advice}")
+    origins |= equal | _pair(added, removed, lambda part: first if counts[first := _first_field(part)] == 1 else part)
+    indexes = {origin: int(i) for i, origin in origins.items()}
+    at = -1
+    for i, gone in old.parts.items():
+        at = indexes.get(gone, at + 1)  # an item that is gone would follow its predecessor
+        if i not in removed or not (heir := added.get(at) or copies.get(i)):
+            continue
+        is_namesake = _first_field(heir) == _first_field(gone)
+        if is_namesake and at in added and len(added) == len(removed):
+            origins[at] = gone
+        elif (is_namesake or at in added or i not in equal) and _is_similar(heir, gone) and _has_unknown(gone):
+            advice = "change it in place, or remove it in an update of its own"
+            raise DataLoss([*path, i], f"it has fields that this type lacks, and a similar item replaces it: {advice}")
     return origins
+
+
+def _is_similar(new: Part, old: Part) -> bool:
+    shared = [step for step, part in new.parts.items() if _steps(old.written).get(step) == part.written]
+    return _is_same_kind(new, old) and bool(shared or len(new.parts) == 1)
 
 
 def _first_field(part: Part) -> Hashable:

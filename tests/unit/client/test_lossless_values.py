@@ -209,6 +209,7 @@ async def test_what_an_update_removes_stays_removed(kind: Any, stored: str, resu
 
 
 LINES = '[{"sku":"a","n":1,"new":"A"},{"sku":"b","n":2,"new":"B"}]'
+SAME_SKU = LINES.replace('"b"', '"a"')
 
 
 @pytest.mark.parametrize(
@@ -228,6 +229,13 @@ LINES = '[{"sku":"a","n":1,"new":"A"},{"sku":"b","n":2,"new":"B"}]'
 async def test_unknown_fields_follow_their_item_of_a_list(function: Callable[..., Any], expected: str) -> None:
     stored = await updated(list[Line], LINES, lambda lines: function(*lines))
     assert "".join(line.get("new", "-") for line in msgspec.json.decode(stored)) == expected
+
+
+async def test_items_with_the_same_first_field_are_recognized_by_their_position() -> None:
+    stored = await updated(list[Line], SAME_SKU, lambda old: [replace(line, n=line.n + 5) for line in old])
+    assert stored == SAME_SKU.replace("1", "6").replace("2", "7")
+    stored = await updated(list[Line], SAME_SKU, lambda old: [old[1], Line("a", 3)])
+    assert stored == '[{"sku":"a","n":2,"new":"B"},{"sku":"a","n":3}]'
 
 
 async def test_unknown_fields_follow_an_object_to_another_place() -> None:
@@ -251,6 +259,7 @@ async def test_unknown_fields_stay_with_their_items_if_the_type_reorders_them(ki
         (Account, '{"new":7}', lambda old: changed(old, x=500), "x"),
         (Secret, '{"x":"password"}', lambda _: Secret(x="other"), "x"),
         (list[Line], LINES, lambda old: [replace(old[0], sku="z"), old[1]], "[0]"),
+        (list[Line], SAME_SKU, lambda old: [replace(line, n=line.n + 1) for line in old], "[0]"),
     ],
 )
 async def test_an_update_that_could_lose_data_is_refused(kind: Any, stored: str, function: Any, place: str) -> None:
