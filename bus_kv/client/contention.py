@@ -30,8 +30,8 @@ _PAUSES_LEFT_MIN = 12
 """A pause is so short that about this many fit before the deadline."""
 _CONTENDED_S = 10.0
 """How long a conflict is remembered."""
-_GAP_MIN, _GAP_MIN_CONTENDED = 0.15, 0.5
-"""Without a minimum, a loop that always wins would never let another client in."""
+_YIELD_EVERY, _GAP_MIN_CONTENDED = 8, 0.5
+"""A loop that always wins sees no conflict. So it skips an attempt now and then, which lets other clients in."""
 _GAP_FIRST, _GAP_STEP, _GAP_MAX, _GAP_DECAY = 8.0, 4.0, 128.0, 0.75
 
 _turns: ContextVar[tuple[Turn, ...]] = ContextVar("turns", default=())
@@ -44,6 +44,7 @@ class KeyPace:
 
     gap: float = 0.0
     """The pause, as a multiple of an attempt's duration."""
+    attempts: int = 0
     attempt_s: float = 0.0
     ended_s: float = -math.inf
     paused_s: float = -math.inf
@@ -64,13 +65,14 @@ class KeyPace:
             self.gap = max(self.gap * _GAP_DECAY, min(self.gap, _GAP_MIN_CONTENDED))
         else:
             self.gap = 0.0
-        self.attempt_s, self.ended_s = now_s - began_s, now_s
+        self.attempts, self.attempt_s, self.ended_s = self.attempts + 1, now_s - began_s, now_s
         return is_lost
 
     def due_s(self, called_s: float, conflicts: int, jitter: float) -> float:
         """Return when a call may make its next attempt. It pauses less with each conflict, so old calls come first."""
         gap = 0.0 if called_s < self.paused_s and not conflicts else self.gap * 0.85**conflicts
-        return self.ended_s + min(jitter * max(gap, _GAP_MIN) * self.attempt_s, _PAUSE_S_MAX)
+        skipped = 0 if self.attempts % _YIELD_EVERY else 1
+        return self.ended_s + min(max(jitter * gap, skipped) * self.attempt_s, _PAUSE_S_MAX)
 
 
 @dataclass
