@@ -593,6 +593,7 @@ class Session(Router):
 
     def _wait_for_window(self, call: PendingCall, now_ns: int) -> None:
         """Schedule a retry at the call's deadline, which the window brings forward."""
+        id = self._next_id()
 
         def on_room(now_ns: int) -> None:
             self._call_retries.stop(id)
@@ -601,7 +602,7 @@ class Session(Router):
         if now_ns >= call.deadline_ns:
             self._retry_call(call, Overloaded(TOO_MANY_CALLS), now_ns)
             return
-        self._call_retries.start(id := self._next_id(), call.deadline_ns, call)
+        self._call_retries.start(id, call.deadline_ns, call)
         self._call_window.waiting[call] = on_room
 
     def _verb_subject(self, verb: str, node: str, body: bytes) -> str:

@@ -609,6 +609,8 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 	}
 	if m.verb == "txn" && len(data) > 4096 {
 		timeout += 5 * time.Second // a repeat could abort it
+	} else if len(data) > bulkBytes {
+		timeout = max(timeout, 2*time.Second) // a busy node takes 1.5 s, and a copy would add to its load
 	}
 	before, r := kv.nc.LastError(), &reply{}
 	msg, err := kv.nc.Request(subject, data, timeout)

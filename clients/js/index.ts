@@ -447,6 +447,8 @@ export class KV {
   ): Promise<Fields> {
     if (["scan", "history", "changes"].includes(verb)) timeout += 2000;
     if (verb === "txn" && data.length > 4096) timeout += 5000; // a repeat could abort it
+    // A busy node takes 1.5 s, and a copy would add to its load.
+    if (data.length > BULK_BYTES) timeout = Math.max(timeout, 2000);
     if (this.nc.isClosed()) return { code: "CLIENT_CLOSED", message: "the connection is closed" };
     if (data.length > (this.nc.info?.max_payload ?? Infinity)) {
       return { code: "VALUE_TOO_LARGE", message: "the request exceeds the max_payload of NATS" };

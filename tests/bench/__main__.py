@@ -120,8 +120,9 @@ async def experiment(
     - hot-key: processes and tasks add to one key by `update` or `run`. It counts their attempts and failures.
     - watchers (Linux): puts with and without --watchers watchers.
     - sessions (Linux): the cores that each process uses for --keys keys, in sessions of 50 with a TTL of 10 s.
-    - bulk (Go, Node.js): --callers put values into one keyspace. The loader and a bystander in each language hold a lock
-      of 10 s in another, and in Python a session too. Without a load, these have at least 7.5 s and 6.7 s left.
+    - bulk (Go, Node.js): --callers write to one keyspace. The loader and a bystander in each language hold a lock
+      of 10 s in another, and in Python a session too. Without a load, they are refreshed with 7.5 s and 6.7 s left.
+      Gets sample these times, so they are too low if the load delays the gets.
     - move: write latency before and while a shard with all keys moves to another group on the same nodes.
     - move-far: like move, once, to other nodes.
     - copy (Linux): a replica with all keys is copied to a spare node, alone and then beside writers.

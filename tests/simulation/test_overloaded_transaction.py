@@ -14,7 +14,7 @@ def test_the_client_retries_until_the_transaction_commits(group: str, monkeypatc
     stage, refusals = Stage(), [Overloaded("full")]
     stage.connect()
 
-    def overload(store: Store) -> BusKVError | None:
+    def overload(store: Store, _room: int) -> BusKVError | None:
         return refusals.pop() if refusals and store.group == group else None
 
     monkeypatch.setattr(Store, "overload", overload)

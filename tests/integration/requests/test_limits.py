@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from bus_kv.errors import CursorTooOld, MalformedRequest, QuotaExceeded
-from tests.clients.programs import LANGUAGES, command, running
+from tests.clients import programs
 from tests.support.cluster import assert_failure, cluster_on, unique, until
 
 if TYPE_CHECKING:
@@ -219,15 +219,15 @@ async def test_a_transaction_counts_by_its_sum(kv: bus_kv.Client) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("language", LANGUAGES)
+@pytest.mark.parametrize("language", programs.LANGUAGES)
 async def test_the_worker_drains_a_full_queue(nats_url: str, tmp_path: Path, language: str) -> None:
-    program = command(language, "worker")
+    program = programs.command(language, "worker")
     async with cluster_on(nats_url, tmp_path, groups_at=["job/5"], **KNOBS) as cluster, cluster.client() as db:
         await db.create_keyspace("work")
         await db.put_many({f"job/{i}": "x" * 100 * i * i for i in range(10)})
         await db.configure_keyspace("default", quota_bytes=1)
         await until_full(db, "default")
-        async with running(program, BUS_KV_NATS=cluster.url, BUS_KV_ROOT=cluster.root) as worker:
+        async with programs.running(program, BUS_KV_NATS=cluster.url, BUS_KV_ROOT=cluster.root) as worker:
 
             async def is_drained() -> bool:
                 assert worker.returncode is None

@@ -158,3 +158,18 @@ async def test_backups_relay_requests_to_a_busy_primary(tmp_path: Path, monkeypa
         await until(has_relayed)
         for node in NODES:
             assert "violation" not in cluster.log(node).lower()
+
+
+@pytest.mark.slow
+async def test_refreshes_share_no_connection_with_other_requests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with monitored(tmp_path, monkeypatch) as cluster:
+        version = (await cluster.until_ok("put", key="k", value="", ttl_ms=600_000))["version"]
+        for subject in ("refresh.default", *[f"node.{node}.verb.refresh" for node in NODES]):
+            await cluster.until_ok(subject, key="k", if_version=version, ttl_ms=600_000)
+        _, text = await probe(cluster.port, "/connz?subs=detail")
+        lists = [each.get("subscriptions_list_detail", []) for each in json.loads(text)["connections"]]
+        apart = [each for own in lists if all("refresh" in each["subject"] for each in own) for each in own]
+        used = {each["subject"].rpartition("refresh.")[2] for each in apart if each["msgs"]}
+        assert used == {">", "request"}, "from a plain client, and from a gateway"
