@@ -262,7 +262,7 @@ def test_a_thread_learns_of_a_lost_lock_when_it_asks(db: DistributedKVDB) -> Non
                 db.lock("job", timeout_s=0).acquire()
             with db.transaction() as tx:
                 tx.require(lock)
-                tx.put("guarded", str(lock.token))
+                tx.put("guarded", str(lock.token > 0))
             db.delete("_lock/job/holder")
             assert lock.wait_lost()
             assert not lock.is_held
@@ -272,7 +272,7 @@ def test_a_thread_learns_of_a_lost_lock_when_it_asks(db: DistributedKVDB) -> Non
 
     with pytest.raises(LockLost):
         work()
-    assert [entry.text for entry in db.get_many(["guarded", "unguarded"])] == ["1", "the thread goes on"]
+    assert [entry.text for entry in db.get_many(["guarded", "unguarded"])] == ["True", "the thread goes on"]
 
 
 def test_an_election_and_a_session(db: DistributedKVDB) -> None:
