@@ -1,7 +1,7 @@
 """Finds what a type loses between a value and its JSON, in both directions (bus_kv/DESIGN.md, "Handles and mirrors").
 
 Nothing here interprets a type's rules, because validators and serializers can do anything. `check_equal` compares a
-value with what is read back. `Merge` compares stored JSON with what the type writes for it.
+value with what is read back. `FieldMerge` compares stored JSON with what the type writes for it.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Part:
         return isinstance(self.written, list) and not is_record
 
 
-class Merge:
+class FieldMerge:
     """A three-way merge of the stored JSON, the JSON of the value that was read from it, and that of a new value."""
 
     def __init__(self, stored: bytes, value: object, written: bytes) -> None:

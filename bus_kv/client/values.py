@@ -14,7 +14,7 @@ import msgspec
 from msgspec import inspect, json
 
 from bus_kv.client.arguments import Text, as_bytes
-from bus_kv.client.lossless import DataLoss, Merge, check_equal
+from bus_kv.client.lossless import DataLoss, FieldMerge, check_equal
 from bus_kv.client.results import Entry, PastVersion
 from bus_kv.client.watch import Change
 from bus_kv.errors import ValueMismatch
@@ -46,7 +46,7 @@ class ValueType(Generic[V]):
         elif self._is_json:
             self._parse = json.Decoder(kind, dec_hook=_read_model).decode
 
-    def encode(self, key: Text, value: object, merge: Merge | None = None) -> bytes:
+    def encode(self, key: Text, value: object, merge: FieldMerge | None = None) -> bytes:
         """Return the bytes to store. Raises ValueMismatch unless this type decodes them to an equal value."""
         if not self._is_json:
             return as_bytes(value, "a value")
@@ -65,14 +65,14 @@ class ValueType(Generic[V]):
             return True
         return False
 
-    def decode_for_update(self, key: bytes, stored: bytes | None) -> tuple[V | None, Merge | None]:
+    def decode_for_update(self, key: bytes, stored: bytes | None) -> tuple[V | None, FieldMerge | None]:
         """Return the value, and what `encode` needs to keep the fields that this type lacks. Raises ValueMismatch."""
         if stored is None:
             return None, None
         try:
             value = self._parse(stored)
             written = _encode(value) if self._is_json else stored
-            return value, None if written == stored else Merge(stored, value, written)
+            return value, None if written == stored else FieldMerge(stored, value, written)
         except Exception as error:
             raise self._mismatch(key, error) from error
 

@@ -438,6 +438,7 @@ class Evaluator:
     def _undo(self, operations: range) -> None:
         """Fail all operations of an atomic batch with the code of the first one that was refused."""
         cause = next(i for i in operations if i in self.failures)
+        assert self.logged[cause] in (b.REPEATED, *_REFUSALS), "a refused operation is not logged as applied"
         index = cause - operations.start - head_count(self.batch.kinds[operations.start :])
         if self.logged[cause] != b.REFUSED:  # all log its outcome, so a refusal that is no decision leaves no trace
             refusal = from_body({**self.failures[cause], "cause": max(index, 0)})
@@ -564,6 +565,7 @@ class Evaluator:
         """Fail an operation without deciding it, so that it can be sent again when there is room."""
         if self._has_copies:
             del self._evaluated[self.batch.clients[i], self.batch.numbers[i]]
+        self.logged[i] = b.REPEATED
         self._fail([i], no_memory(self._full_node))
 
     def _fail(self, operations: Iterable[int], failure: BusKVError) -> None:
