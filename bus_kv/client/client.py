@@ -705,7 +705,8 @@ class Client(ClientBase):
 
         Raises LockTimeout instead of waiting longer than `timeout_s` seconds for another holder, and ShardUnavailable
         if the cluster does not answer by then. Each request gets at least a second, so a short timeout gets a free
-        lock. 0 only tries, with the client's timeout for each request. With None, it waits out any outage.
+        lock. 0 only tries, with the client's timeout for each request. With None, it waits out any outage
+        that begins after the client has first reached the cluster.
         """
         return Lock(self, name, ttl_ms, timeout_s, keyspace)
 

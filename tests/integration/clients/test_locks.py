@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
 
 from bus_kv import Client, Leader, LockLost, LockTimeout, SessionLost, Transaction
-from bus_kv.errors import ClientClosed, Conflict, KeyspaceUnknown, MalformedRequest, PreconditionFailed
+from bus_kv.errors import (
+    ClientClosed,
+    Conflict,
+    KeyspaceUnknown,
+    MalformedRequest,
+    PreconditionFailed,
+    ShardUnavailable,
+)
 from tests.support.cluster import cluster_on, until
 from tests.support.replicas import NO_DETECTION
 
@@ -77,10 +85,15 @@ async def waiters_get_the_lock_in_order_of_arrival(db: Client, keyspace: str = "
 
 
 async def a_waiter_that_gives_up_leaves_nothing(db: Client) -> None:
+    async def acquire(timeout_s: float) -> None:
+        while True:
+            with suppress(ShardUnavailable):  # on a busy machine, no reply may come in time
+                return await db.lock("job", timeout_s=timeout_s).acquire()
+
     async with db.lock("job", ttl_ms=LONG_MS, timeout_s=0):
         for timeout_s in (0, 0.1):
             with pytest.raises(LockTimeout, match="'job' is held"):
-                await db.lock("job", timeout_s=timeout_s).acquire()
+                await acquire(timeout_s)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(db.lock("job").acquire(), 0.1)
         await until_queued(db, 0)

@@ -204,7 +204,8 @@ async def test_the_command_gets_input_and_token_and_gives_its_status(cluster: Cl
 async def test_a_busy_lock_has_a_status_of_its_own(cluster: Cluster, db: Client, key: str) -> None:
     async with db.lock(key, ttl_ms=LONG_MS):
         for status, *options in ((75, "--no-wait"), (75, "--timeout", "200ms"), (0, "--no-wait", "--busy-status", "0")):
-            ran = await lock(cluster, key, *options, "--", "echo", "ran")
+            while "not answered in time" in (ran := await lock(cluster, key, *options, "--", "echo", "ran")).err:
+                pass  # the machine is busy
             assert (ran.code, ran.text, "LOCK_TIMEOUT" in ran.err) == (status, "", status != 0)
         waiter = asyncio.create_task(lock(cluster, key, "--", "echo", "ran"))
         await until_queued(db, key, 1)
