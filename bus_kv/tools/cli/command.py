@@ -45,6 +45,8 @@ NATS_DEADLINE_S = 3.0
 PROBE_AFTER_S = 1.0
 """Time without any reply after which a command checks whether a node is running."""
 PROBE_TIMEOUT_S = 3.0
+PROBES = 4
+"""NATS gives each probe to any node, also to a frozen one. So several are sent at once."""
 PATIENT = Knobs(client_timeout_s=60.0)
 """A long timeout, so that a backup, a restore, a dump or a load survives a failover or a pause of the cluster."""
 
@@ -232,11 +234,15 @@ async def _run_if_reachable(options: ConnectOptions, db: Client, work: Callable[
 
 
 async def _probe(db: Client) -> bool:
+    probes = [asyncio.ensure_future(db.health()) for _ in range(PROBES)]
     try:
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
-            await db.health()
+        await next(iter(asyncio.as_completed(probes, timeout=PROBE_TIMEOUT_S)))
     except Forbidden:
         return True  # this user is not allowed to probe, so assume that nodes are running
     except (TimeoutError, BusKVError):
         return False
+    finally:
+        for probe in probes:
+            probe.cancel()
+        await asyncio.gather(*probes, return_exceptions=True)
     return True

@@ -58,7 +58,7 @@ async def until_keys(db: Client, space: str, count: int, prefix: str = "_lock/")
 # ---- what stays ----
 
 
-@pytest.mark.parametrize("language", LANGUAGES)
+@pytest.mark.parametrize("language", PYTHON_FIRST)
 async def test_no_key_stays_for_a_name(cluster: Cluster, db: Client, space: str, language: str) -> None:
     async with connected(cluster, language, keyspace=space) as runner:
         for order in range(5):

@@ -51,7 +51,13 @@ async def test_while_one_process_after_another_fails(nats_url: str, tmp_path: Pa
         cluster.pause("n3")
         lines = "nodes PROBLEM 2 of 3 are up", "coordinator PROBLEM", "map UNKNOWN", "members PROBLEM"
         await until_doctor_says(*where, 1, *lines)
-        assert (await cluster.command("status", "--json")).document()["stats"]["healthy_nodes"] < 3
+
+        async def counts_the_silent_node() -> bool:
+            """All attempts of a request may go to the frozen node."""
+            ran = await cluster.command("status", "--json")
+            return ran.code == 0 and ran.document()["stats"]["healthy_nodes"] == 2
+
+        await until(counts_the_silent_node)
         for node in ("n1", "n2", "n3"):
             cluster.kill(node)
         ran = await cluster.command("doctor")

@@ -87,7 +87,7 @@ async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> As
         yield cluster
 
 
-@pytest.fixture(params=["flock", "bus-kv"])
+@pytest.fixture(params=[pytest.param("flock", marks=pytest.mark.slow), "bus-kv"])
 def env(request: pytest.FixtureRequest, cluster: Cluster, key: str, tmp_path: Path) -> dict[str, str]:
     """An environment without a locale, like that of cron."""
     for name in ("gate", "ready"):
