@@ -94,7 +94,8 @@ async def test_a_full_account_is_reported(tmp_path: Path) -> None:
             with pytest.raises(APIError):  # noqa: PT012
                 for _ in range(1000):
                     await jetstream.publish("other", b"x" * size)
-        await cluster.until_logged("c1", "resource limits exceeded for account")
+        # Another key may fail first. Doctor reports the failure of the lease, which is renewed once a second.
+        await cluster.until_logged("c1", "'leader' in the store of the shard map: resource limits exceeded")
         ran = await cluster.command("doctor")
         assert (ran.code, "resource limits exceeded" in ran.text) == (1, True), ran
         await jetstream.delete_stream("other")
