@@ -37,6 +37,13 @@ async def test_a_command_waits_for_busy_nodes(monkeypatch: pytest.MonkeyPatch):
     assert await run(monkeypatch, has_met_a_node=True, work_s=0.05) == "done"
 
 
+async def test_a_probe_that_reaches_a_frozen_node_does_not_decide(monkeypatch: pytest.MonkeyPatch):
+    nodes: Any = Nodes(has_met_a_node=False)
+    frozen = [nodes.health] * 3
+    monkeypatch.setattr(nodes, "health", lambda: frozen.pop()() if frozen else asyncio.sleep(0))
+    assert await command._probe(nodes)
+
+
 async def test_a_command_fails_if_no_node_replies(monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(CommandFailed, match="no node with root"):
         await run(monkeypatch, has_met_a_node=False, work_s=DEADLINE_S)
