@@ -36,7 +36,7 @@ from nodes.kv.expiry import Expiry
 from nodes.kv.limits import WriteLimits
 from nodes.kv.ownership import outside
 from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
-from nodes.kv.scan import PageReader
+from nodes.kv.scan import OnPage, PageReader
 from nodes.kv.shard_sizes import ShardSizes
 from nodes.kv.store import Recovered, Store
 from nodes.memory import Budget
@@ -354,10 +354,25 @@ class Replica:
             on_page(store.at_cuts.page(query, store.sizes.page))
         elif query.erase is not None:
             self._find_keys(request, query, wanted.pairs)
-        elif not request.is_for_watch and store.held_reads.holders(wanted, level):
-            self._query(request, query)  # a page shows one moment, so it waits for the newer holds too
-        else:
+        elif request.is_for_watch:  # the watch delivers what newer holds will write
             self._scans.scan(query, on_page, request.deadline_ns)
+        else:
+            self._scan_one_moment(request, query, wanted, on_page)
+
+    def _scan_one_moment(self, request: Request, query: ScanRequest, wanted: Ranges, on_page: OnPage) -> None:
+        """Read a page at a moment when its range has no hold, not even one that is newer than the request."""
+        holders = partial(self.store.held_reads.holders, wanted, query.consistency or "quorum")
+
+        def on_read(page: ScanPage | CountPage | BusKVError) -> None:
+            if isinstance(page, BusKVError) or not holders() or self.not_serving(request.epoch):
+                on_page(page)
+            else:  # a hold arrived while the page waited for the index or the disk
+                self._query(request, query)
+
+        if holders():
+            self._query(request, query)
+        else:
+            self._scans.scan(query, on_read, request.deadline_ns)
 
     def _on_page(self, request: Request, level: str, losses: int, page: GroupReply | BusKVError) -> None:
         """Send a page once the lease or a round confirms the epoch (R5). `losses` is the count before the read."""

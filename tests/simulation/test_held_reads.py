@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from bus_kv.core.disk import Lookup
 from bus_kv.protocol.watch import Cursor, point_at
 from nodes.gateway.transactions import Transactions
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
@@ -100,3 +101,29 @@ def test_a_page_that_has_waited_shows_one_moment(stage: Stage) -> None:
     stage.request("put", key="z2", value="later")
     stage.until(lambda: handle in stage.outcomes, "the page")
     assert [item["key"] for item in stage.outcomes[handle]["items"]] == [b"z", b"z1", b"z2"]
+
+
+@pytest.mark.parametrize("is_transferred", [False, True])
+def test_a_page_that_has_waited_for_the_disk_shows_one_moment(
+    monkeypatch: pytest.MonkeyPatch, is_transferred: bool
+) -> None:
+    stage = Stage(cache_bytes=1, flush_interval_ms=100)
+    disk = stage.begin("participant").disk
+    assert disk is not None
+    stage.request("put", key="z0", value="only on disk" * 100)
+    stage.world.run_until(stage.world.now_ns + SECOND_NS)
+    submit, lookups = disk.state.submit, list[Lookup]()
+    with monkeypatch.context() as slow:
+        slow.setattr(disk.state, "submit", lambda q: lookups.append(q) if isinstance(q, Lookup) else submit(q))
+        handle = stage.send("scan", {"prefix": "z"})
+        stage.until(lambda: bool(lookups), "the read from disk")
+    monkeypatch.setattr(Transactions, "_settle", lambda self, attempt, *, commit: None)
+    assert stage.request("txn", **puts("a", "z1"))["committed"]
+    stage.request("put", key="z2", value="later")
+    if is_transferred:
+        stage.cluster.order(stage.client, "transfer", shard="g2", to=stage.executor.name)
+        stage.until(lambda: stage.cluster.map().groups["g2"].primary == stage.executor.name, "the transfer")
+    for lookup in lookups:
+        submit(lookup)
+    stage.until(lambda: handle in stage.outcomes, "the page")
+    assert [item["key"] for item in stage.outcomes[handle]["items"]] == [b"z0", b"z1", b"z2"]
