@@ -90,7 +90,7 @@ class InternalKnobs:
     keepalive_idle_ms: int = 1000
     """Keepalive interval of an idle group, and thus the usual age of a read at ONE from it."""
     read_lease_ms: int = 100
-    """Length of the read lease that a backup grants within one region."""
+    """Length of the read lease that a follower grants within one region."""
     pull_retry_ms: int = 500
     """Retry interval of a request for another replica's log entries."""
     snapshot_retry_ms: int = 5000

@@ -1,7 +1,7 @@
 """The machine of a node. It dispatches events to its components, and collects their output at the end of each turn.
 
 A write passes here three times: `step` hands the request to `Requests`, `take_ready` sends the new log entry to the
-backups and the disk, and `_on_durable` reports the fsync to the log.
+followers and the disk, and `_on_durable` reports the fsync to the log.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ class NodeMachine(Context):
         return Ready(effects, append)
 
     def _replicate(self) -> Append | None:
-        """Send the new entries of all groups to their backups, and return one append of the local log for them."""
+        """Send the new entries of all groups to their followers, and return one append of the local log for them."""
         entries: list[EntryRow | Truncation] = []
         rows: list[ReplicaRow] = []
         appending: list[Replica] = []
@@ -306,7 +306,7 @@ class NodeMachine(Context):
         return append
 
     def _on_durable(self, ticket: int) -> None:
-        """Report an fsync to the replicas whose rows it covers. A backup acknowledges; a primary may commit."""
+        """Report an fsync to the replicas whose rows it covers. A follower acknowledges; a primary may commit."""
         replicas = self.replicas
         while self._appended and self._appended[0][0] <= ticket:
             _, _, appending, callbacks = self._appended.popleft()
@@ -348,7 +348,7 @@ class NodeMachine(Context):
         return self.requests.operations >= self.knobs.turn_operations_max
 
     def _role_change(self, replica: Replica) -> list[str]:
-        """Return a log line if the replica has become primary or backup of a new epoch."""
+        """Return a log line if the replica has become primary or follower of a new epoch."""
         log, epoch = replica.log, replica.log.promised[0]
         is_stable = log.is_active or log.status is Status.FOLLOWING
         if not is_stable or self._logged_roles.get(replica.id) == (log.status, epoch):

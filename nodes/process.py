@@ -51,7 +51,7 @@ log = logging.getLogger("bus_kv.node")
 
 DRAIN_S = 5.0
 RELAYS_END_S = 0.25
-"""Time for the backups to learn that this node takes no more relays. One that came too late would get no reply."""
+"""Time for the followers to learn that this node takes no more relays. One that came too late would get no reply."""
 START_EMPTY = "move the data directory away and start the node with an empty one"
 
 

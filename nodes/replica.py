@@ -94,7 +94,7 @@ class Replica:
     def find_full_node(self, peers: Mapping[str, Heartbeat], more_bytes: int = 0) -> str:
         """Return a member or a learner whose memory the group's keys and `more_bytes` exceed, or "".
 
-        The keys are counted here and not there, because a backup may lag. One that is down has to be able to return.
+        The keys are counted here and not there, because a follower may lag. One that is down has to be able to return.
         """
         group, key_memory = self.log.group, self.store.table.key_memory + more_bytes
         for node in [member.node for member in (*group.members, *group.learners)]:
@@ -475,7 +475,7 @@ class Replica:
                 on_done(failure)
                 return
             if self.log.progress is not None:
-                self.log.progress.request_keepalive()  # backups flush when they learn of the commit
+                self.log.progress.request_keepalive()  # followers flush when they learn of the commit
             self._to_defer.append(on_applied)
 
         def on_applied() -> None:

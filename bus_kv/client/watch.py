@@ -95,7 +95,7 @@ class Watch(Generic[Value]):
         self.page_size = CHANGES_MAX
         """The number of changes that one poll asks for, up to 10,000."""
         self.prefers_primary = False
-        """Whether to poll at a primary. A watched backup costs extra messages, because it is told of each commit."""
+        """Whether to poll at a primary. A watched follower costs extra messages, because it is told of each commit."""
         self._since, self._cursor = since, ""
         self._received: deque[Change[Value]] = deque()
         self._delivered: Change[Value] | None = None
@@ -194,7 +194,7 @@ class Watch(Generic[Value]):
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
 
     def _choose_node(self, map: ShardMap, failed: set[str]) -> str:
-        """Keep the node while it answers. Otherwise prefer a backup, and the same one as equal watches."""
+        """Keep the node while it answers. Otherwise prefer a follower, and the same one as equal watches."""
         live = [id for id, node in map.nodes.items() if node.state is not NodeState.DOWN]
         if failed.issuperset(live):
             failed.clear()

@@ -1,6 +1,6 @@
 """Commands: operations that compute a key's next content from its current content.
 
-The primary executes a command once and logs the result. Backups, the disk and a replay treat it as a put.
+The primary executes a command once and logs the result. Followers, the disk and a replay treat it as a put.
 
 To add a command, add a row to `COMMANDS` and one to `VERBS` in verbs.py.
 """

@@ -49,9 +49,9 @@ class LoggedBatch:
     """The batch's first seq."""
     time_ms: int
     data_bytes: int = 0
-    """The change in the total size of keys and values. It is logged so that backups need not read old records."""
+    """The change in the total size of keys and values. It is logged so that followers need not read old records."""
     trace: TraceContext = ""
-    """The primary's span, if a request of the batch is sampled. Each backup adds a child span."""
+    """The primary's span, if a request of the batch is sampled. Each follower adds a child span."""
 
 
 def returned_values(logged: LoggedBatch) -> dict[int, bytes]:

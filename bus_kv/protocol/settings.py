@@ -82,7 +82,7 @@ class Settings:
         bool,
         Setting(
             FLAG,
-            "if on, a primary answers reads at quorum without asking its backups. That assumes that the rates of the "
+            "if on, a primary answers reads at quorum without asking its followers. That assumes that the rates of the "
             "machines' clocks differ by less than 10 %. If off, no read depends on a clock.",
         ),
     ] = True

@@ -565,7 +565,7 @@ def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
 def suspect_after_ns(map: ShardMap, knobs: Knobs) -> int:
     """Return how long a reply may take before its sender is reported as suspect.
 
-    A write takes two round trips, to the primary and on to a backup. The third is a margin.
+    A write takes two round trips, to the primary and on to a follower. The third is a margin.
     """
     return (knobs.suspect_after_ms + 3 * map.round_trip_ms) * MILLISECOND_NS
 

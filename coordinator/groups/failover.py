@@ -500,7 +500,7 @@ def _initial_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | No
 
 
 def _without_lost_members(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
-    """Remove the backups that are missing or need a snapshot. They return as learners.
+    """Remove the followers that are missing or need a snapshot. They return as learners.
 
     First wait to hear from all others. A group that is sealed but cannot open would not even serve gets at ONE.
     """

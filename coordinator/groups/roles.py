@@ -262,7 +262,7 @@ def is_needed(node: str, group: Group, map: ShardMap) -> bool:
 def drop_surplus_learners(group: Group) -> Roles | None:
     """Stop the copies that a complete group does not need, such as that of a cancelled move.
 
-    Otherwise the learner would become a member, and `shrink` could remove any backup in its place.
+    Otherwise the learner would become a member, and `shrink` could remove any follower in its place.
     """
     wanted = tuple(m for m in group.learners if group.move and m.node == group.move[1])
     if len(group.members) < group.factor or wanted == group.learners:
@@ -347,13 +347,13 @@ def has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
 
 
 def shrink(group: Group, map: ShardMap) -> Roles | None:
-    """Remove a surplus backup. Prefer one that shares its zone, then one outside the best zone, then the fullest."""
+    """Remove a surplus follower. Prefer one that shares its zone, then one outside the best zone, then the fullest."""
     if len(group.members) <= group.factor:
         return None
     load, sharing = replica_counts(map.groups.values()), sharing_a_zone(group.members, map.nodes)
-    backups = [m for m in group.members if m.node != group.primary]
+    followers = [m for m in group.members if m.node != group.primary]
     best = best_rank(nodes_of(group), map)
-    leaving = max(backups, key=lambda m: (m.node in sharing, rank_of(m.node, map) > best, load[m.node], m.node))
+    leaving = max(followers, key=lambda m: (m.node in sharing, rank_of(m.node, map) > best, load[m.node], m.node))
     return Roles(tuple(m for m in group.members if m != leaving), group.primary, group.learners)
 
 

@@ -38,7 +38,7 @@ SEGMENT_NS = 20_000
 TICK_NS_MAX = 500 * MILLISECOND_NS
 """Each reply, waiter and swept segment delays the next tick by this much, up to the maximum."""
 RETRY_NS = 20 * MILLISECOND_NS
-"""Pause after both a backup and the primary have refused a read. It grows with the number of failures."""
+"""Pause after both a follower and the primary have refused a read. It grows with the number of failures."""
 AVOID_KEEPALIVES = 5
 """For this many idle keepalive intervals, a member that has not replied is asked last."""
 LATE_NS = 2 * TICK_NS_MAX
@@ -206,18 +206,18 @@ class Watches:
         node.calls.ask(member, ReadChanges(read), on_answer)
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
-        """Choose the member to read from: this node, or else a backup, so that the primary has time for writers."""
+        """Choose the member to read from: this node, or else a follower, so that the primary has time for writers."""
         own, now_ns = self._node.config.id, self._node.now_ns
         if is_for_primary:
             return group.primary
         if group.member(own):
             return own
-        backups = [
+        followers = [
             n.id
             for n in self._node.map.nodes_of(group)
             if n.id != group.primary and n.state is not NodeState.DOWN and self._avoid_until_ns.get(n.id, 0) <= now_ns
         ]
-        return backups[turn % len(backups)] if backups else group.primary
+        return followers[turn % len(followers)] if followers else group.primary
 
     def _on_answer(self, poll: _Poll, read: Read, member: str, answer: KeyChanges | Refused) -> None:
         """Take a member's answer. A late one is as good as any, so a slow disk does not stop the watch."""

@@ -137,7 +137,7 @@ class Failover:
             if log.opening_has_quorum:
                 reply(Opened(group.id, *attempt))
             return
-        # A restart may have lost entries that the backups have. In the same epoch, others would get their seqs (R7).
+        # A restart may have lost entries that the followers have. In the same epoch, others would get their seqs (R7).
         was_opened = group.epoch <= max(log.opened_epoch, log.last[0])
         if was_opened or not log.may_promise(*attempt):
             reply(Refused(SUPERSEDED, promised=log.promised))

@@ -49,7 +49,7 @@ class Limits(TimedComponent):
                     "delete keys, or raise quota_bytes with bus-kv config set"
                 )
         with_quota = {stretch.group for name, _ in self.sizes for stretch in node.map.stretches(name)}
-        for replica in node.replicas.values():  # also the backups, because each may become the primary
+        for replica in node.replicas.values():  # also the followers, because each may become the primary
             replica.store.table.counts_overwrites = replica.id in with_quota
         ttls_ms = {k.prefix: k.default_ttl_ms for k in keyspaces.values() if k.default_ttl_ms}
         node.replicas.set_write_limits(WriteLimits(ttls_ms, exceeded) if ttls_ms or exceeded else None)

@@ -21,7 +21,7 @@ from nodes.kv.table import Table
 
 _Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
 _ANY_SIZE = Sizes(64 << 20)
-"""The limits of the largest `max_payload`. The primary has applied its own, which may differ from a backup's."""
+"""The limits of the largest `max_payload`. The primary has applied its own, which may differ from a follower's."""
 
 
 def import_record(prefix: bytes, chunk: bytes, own: Ranges, sizes: Sizes, epoch: int, first: int) -> LogRecord | None:
@@ -59,7 +59,7 @@ class Imports:
         ranges.commit_import(keyspace, logged.last)
 
     def note_writes(self, keys: Iterable[bytes]) -> None:
-        """End the run if one of these committed writes belongs to it. Only a backup, or a replay, can see that."""
+        """End the run if one of these committed writes belongs to it. Only a follower, or a replay, can see that."""
         self.run &= self._ranges.imported
         if any(map(self.run.has, keys)):
             self.run = NO_TOKENS

@@ -299,7 +299,7 @@ class Index:
     def _schedule(self, due_ms: int, start: bytes) -> None:
         if due_ms != NEVER_MS:
             heappush(self._due, (due_ms, start))
-        if len(self._due) > 4 * len(self._leaves):  # outdated items pile up, above all on a backup, which takes none
+        if len(self._due) > 4 * len(self._leaves):  # outdated items pile up, above all on a follower, which takes none
             leaves = zip(self._starts, self._leaves, strict=True)
             self._due = [(leaf.expires_at, low) for low, leaf in leaves if leaf.expires_at != NEVER_MS]
             heapify(self._due)

@@ -20,7 +20,7 @@ class Purges:
         self.reading: list[Version] = []
         """For each watch's read that waits for the disk, the position of the last flush before it."""
         self.logged: dict[bytes, Version] = {}
-        """The last purge of each key that this backup has logged. The primary may have acknowledged it already."""
+        """The last purge of each key that this follower has logged. The primary may have acknowledged it already."""
         self._flushed: Version = (0, 0)
 
     def note(self, logged: LoggedBatch) -> None:

@@ -415,7 +415,7 @@ class Store:
             self._dedup.add(clients, run_of(logged))
 
     def is_ready_for(self, entry: LogEntry) -> bool:
-        """Return whether a backup may log the entry: a gain requires its part (H5). Raises MalformedRequest."""
+        """Return whether a follower may log the entry: a gain requires its part (H5). Raises MalformedRequest."""
         name = part_gained_by(entry)
         return not name or name in self._parts
 

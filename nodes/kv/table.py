@@ -111,7 +111,7 @@ class Table:
 
     @property
     def sizes(self) -> tuple[int, int]:
-        """(keys, bytes), at least 0: a backup may delete keys of a part before it has counted them."""
+        """(keys, bytes), at least 0: a follower may delete keys of a part before it has counted them."""
         return max(self.keys, 0), max(self.data_bytes, 0)
 
     # ---- single keys ----

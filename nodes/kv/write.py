@@ -317,7 +317,7 @@ class Evaluator:
         batch, present = self.batch, None
         if record is not None:
             assert isinstance(record[0], bytes), "`_reserve_room` skips values that were not read"
-            # After log time was set back, more than the largest TTL may be left. No backup would accept that.
+            # After log time was set back, more than the largest TTL may be left. No follower would accept that.
             ttl_ms = None if record[3] is None else min(max(1, record[3] - self.time_ms), TTL_MS_MAX)
             present = Content(record[0], ttl_ms)
         result = command.execute(present, Content(batch.values[i], batch.ttls_ms.pop(i, None)))

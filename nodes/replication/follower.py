@@ -1,4 +1,4 @@
-"""The role of a backup or learner.
+"""The role of a follower or learner.
 
 `Follower` appends the primary's entries, and acknowledges those that are durable and match the primary's log (R1, R2).
 `CatchUp` fetches missed entries. `Discarded` reports the entries that a conflict has truncated.
@@ -23,7 +23,7 @@ from bus_kv.protocol.shard_map import Member
 from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, LocalLog, Position, Status
 
 APPLY_NS = 50 * MILLISECOND_NS
-"""Longest time for which a backup puts off applying committed entries. A read applies them at once."""
+"""Longest time for which a follower puts off applying committed entries. A read applies them at once."""
 EARLY_BYTES_MAX = 8 << 20
 """Limit of the entries that are buffered while their predecessors are fetched."""
 BLOCKED_RETRY_NS = 100 * MILLISECOND_NS
@@ -208,7 +208,7 @@ class Follower:
     def _track_freshness(self, message: AppendEntries) -> None:
         """Update the record of how fresh and how complete this replica's data is.
 
-        Each side echoes the other's clock: the primary in `seen`, a backup in `primary_sent_ns`. So a replica learns
+        Each side echoes the other's clock: the primary in `seen`, a follower in `primary_sent_ns`. So a replica learns
         the age of its data without synchronized clocks.
         """
         log = self._log
@@ -254,7 +254,7 @@ class _Fetching:
 class CatchUp:
     """Fetches missing entries from another replica, starting at the last position that both logs share.
 
-    Lagging backups and learners fetch from the primary; a new primary fetches the newest sealed log. One request is in
+    Lagging replicas fetch from the primary; a new primary fetches the newest sealed log. One request is in
     flight at a time.
     """
 

@@ -9,7 +9,7 @@ much of the grant is left. The coordinator waits that long (coordinator/groups/f
                                          sealed ├────── the rest ──────┤
     coordinator                                    ├────── waits ─────────┤ open
 
-Every seal quorum includes one of any W members. So while the primary has the grants of W−1 backups, and is not sealed
+Every seal quorum includes one of any W members. So while the primary has the grants of W−1 followers, and is not sealed
 itself, no other primary has committed a write. Clocks are never compared; only their rates must differ by less than
 10 %. The idea is from Gray and Cheriton, "Leases" (1989), and section 6.4.1 of Ongaro's dissertation on Raft (2014).
 """
@@ -29,7 +29,7 @@ ROUND_TRIPS = 5
 
 
 class ReadLease:
-    """One replica's part in the lease: what it has granted as a backup, and what it holds as the primary."""
+    """One replica's part in the lease: what it has granted as a follower, and what it holds as the primary."""
 
     def __init__(self, now_ns: int) -> None:
         self._length_ms = self._granted_until_ns = 0
@@ -40,9 +40,9 @@ class ReadLease:
         self.renew_ns = NEVER_NS
         """The time at which `take_renewal` is due."""
         self._needed = 0
-        """Number of backups whose grants make a lease. It is W−1, because a seal quorum has only n−W+1 members."""
+        """Number of followers whose grants make a lease. It is W−1, because a seal quorum has only n−W+1 members."""
         self._trusted_until_ns: dict[str, int] = {}
-        """Backup -> the end of the trusted part of its grants."""
+        """Follower -> the end of the trusted part of its grants."""
         self._read_ns = self._reading_until_ns = 0
         self._is_kept = False
         """Whether the lease is renewed without reads too. Between regions a round would delay a rare read."""
@@ -56,7 +56,7 @@ class ReadLease:
         if not is_on:
             self.until_ns, self.renew_ns = 0, NEVER_NS
 
-    # ---- a backup ----
+    # ---- a follower ----
 
     def grant(self, arrived_ns: int) -> int:
         """Grant a lease from the arrival of the primary's latest message. Return its milliseconds (RL1)."""

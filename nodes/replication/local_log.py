@@ -5,7 +5,7 @@ Operations are numbered by seq, and an entry holds one or more of them. These se
     applied_seq  <=  commit_seq   <=  durable_seq  <=  last[1]
     (in the store)   (committed)      (on this disk)   (appended)
 
-This module has the state that both roles share. log.py adds the primary's role, follower.py that of a backup.
+This module has the state that both roles share. log.py adds the primary's role, follower.py that of a follower.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ writes each seq once, and a replica appends an entry only after its predecessor 
 
 UNKNOWN_SEQ = 2**62
 JOINED_BYTES_MAX = 256 << 10
-"""A backup applies consecutive entries as one, up to this size. A flush cannot end within them."""
+"""A follower applies consecutive entries as one, up to this size. A flush cannot end within them."""
 NOT_PRIMARY = "this replica is not the primary"
 
 
@@ -43,7 +43,7 @@ class Status(StrEnum):
     PROMISED = "promised"
     """Sealed: refuses all older epochs (R1)."""
     FOLLOWING = "following"
-    """Backup or learner of the promised epoch."""
+    """Follower or learner of the promised epoch."""
     OPENING = "opening"
     """Primary whose opening entry is not on its disk yet."""
     OPENED = "opened"

@@ -6,7 +6,7 @@ A replica takes part in one epoch at a time: the one that it has promised. It be
 On the primary a write passes these methods, which appear below in the same order:
 
 1. `append` adds the record to an entry in memory, and `reply_when_durable` queues the reply.
-2. At the end of the turn `take_rows` passes the entry to the disk, and `take_messages` to the backups (follower.py).
+2. At the end of the turn `take_rows` passes the entry to the disk, and `take_messages` to the followers (follower.py).
 3. `on_durable` and `on_acknowledgement` record how far each replica's disk has the log.
 4. `_commit_and_reply` commits the entries that W members, at least a majority, have. Then it sends the queued replies.
 
@@ -198,7 +198,7 @@ class ReplicatedLog(LocalLog):
         """Call `on_done` once everything appended so far is committed, or with a definite failure."""
         self._await_commit.add(Waiting(self.last[1], 0, deadline_ns, on_done, None, is_read=True))
 
-    # ---- 2: pass the entries to the disk and to the backups ----
+    # ---- 2: pass the entries to the disk and to the followers ----
 
     def take_rows(self) -> tuple[list[EntryRow | Truncation], ReplicaRow | None]:
         """Return this turn's entries and changed promise. The caller writes them atomically and calls `on_durable`."""
@@ -217,7 +217,7 @@ class ReplicatedLog(LocalLog):
         return entries, replica_row
 
     def _encode_entries(self) -> None:
-        """Encode this turn's entries. The disk and the backups get the same bytes."""
+        """Encode this turn's entries. The disk and the followers get the same bytes."""
         for i in range(-self._new_entries, 0):
             entry = self.tail.entries[i].entry
             body = entry.encode()
@@ -241,7 +241,7 @@ class ReplicatedLog(LocalLog):
         if truncations == self._truncations:  # otherwise `seq` may name a truncated entry
             assert seq >= self.durable_seq, "disk writes complete in order"
             self.durable_seq = seq
-        if self.progress is None:  # a backup or a learner
+        if self.progress is None:  # a follower or a learner
             return self.follower.acknowledge()
         is_opening_durable = self.status is Status.OPENING and self.durable_seq >= self.progress.opening
         if is_opening_durable:
@@ -447,7 +447,7 @@ class ReplicatedLog(LocalLog):
 
     @property
     def lowest_match(self) -> int:
-        """Seq up to which every replica has the log; `applied_seq` on a backup.
+        """Seq up to which every replica has the log; `applied_seq` on a follower.
 
         Below a majority it is 0. Former members have the only other copies then, and a snapshot would erase them (R13).
         """
@@ -457,7 +457,7 @@ class ReplicatedLog(LocalLog):
 
     @property
     def has_followed(self) -> bool:
-        """Whether this replica is a backup or is sealed, and knows the age of its data."""
+        """Whether this replica is a follower or is sealed, and knows the age of its data."""
         return self.status in (Status.FOLLOWING, Status.PROMISED) and self.follower.fresh_ns > 0
 
     @property
@@ -509,7 +509,7 @@ class Progress:
         """Returns the members' values. The first comes once more at the end, so that the result is always a tuple."""
         self.write_quorum = group.quorum
         """W."""
-        self._backups = [node for node in self._members if node != log.node]
+        self._followers = [node for node in self._members if node != log.node]
         self.incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
         self.match = dict.fromkeys(self.incarnations, 0)
         """Node -> seq up to which its durable log equals the primary's."""
@@ -592,11 +592,11 @@ class Progress:
             self._all_wanted = False
             self.request_keepalive()
             return
-        # Contact only the W-1 most responsive backups. If one stays silent, the next keepalive reaches the others.
+        # Contact only the W-1 most responsive followers. If one stays silent, the next keepalive reaches the others.
         self._pause_ms = self._log.knobs.keepalive_ms
         self.keepalive_ns = min(self.keepalive_ns, now_ns + self._pause_ms * MILLISECOND_NS)
-        backups = sorted(self._backups, key=lambda n: (-self.rounds[n], -self.match[n], n))
-        for node in backups[: self.write_quorum - 1]:
+        followers = sorted(self._followers, key=lambda n: (-self.rounds[n], -self.match[n], n))
+        for node in followers[: self.write_quorum - 1]:
             self._log.environment.send(node, ReadIndex(*self._header(now_ns)))
 
     def _header(self, now_ns: int) -> tuple[str, int, str, str, dict[str, str], int, int, int, int]:
@@ -664,11 +664,11 @@ class Progress:
         if now_ns < self._trusted_ns:
             return []
         self.schedule_round(of_all=True)  # a member with a full disk acknowledges only rounds
-        return [node for node in self._backups if self._confirmed_ns[node] <= since_ns]
+        return [node for node in self._followers if self._confirmed_ns[node] <= since_ns]
 
-    def backups_heard_ns(self) -> dict[str, int]:
-        """Return the send time of the latest acknowledged message, for each backup that has acknowledged any."""
-        return {node: self._confirmed_ns[node] for node in self._backups if self._confirmed_ns[node]}
+    def followers_heard_ns(self) -> dict[str, int]:
+        """Return the send time of the latest acknowledged message, for each follower that has acknowledged any."""
+        return {node: self._confirmed_ns[node] for node in self._followers if self._confirmed_ns[node]}
 
 
 class Waiting(Struct):

@@ -30,7 +30,7 @@ HEARTBEAT_PAUSE_NS_MIN = 20 * MILLISECOND_NS
 COUNT_INTERVAL_NS = SECOND_NS
 """Interval at which a primary checks whether its shard sizes need a recount."""
 SUSPICION_SHOWN_MS = 30_000
-NO_KEEPALIVE = "its backups get no keepalives"
+NO_KEEPALIVE = "its followers get no keepalives"
 NO_ACKNOWLEDGEMENT = "its primaries get no acknowledgements"
 
 
@@ -254,7 +254,7 @@ class Suspicions(TimedComponent):
     def find_silent(self) -> list[Publish]:
         """Return a suspicion of each node that is silent in all groups.
 
-        Clients cannot detect the failure of a backup or of an idle primary, so the members watch each other.
+        Clients cannot detect the failure of a follower or of an idle primary, so the members watch each other.
         """
         node = self._node
         timeout_ns = KEEPALIVE_MISSES_MAX * node.knobs.keepalive_idle_ms * MILLISECOND_NS
@@ -263,11 +263,11 @@ class Suspicions(TimedComponent):
         for group, replica in node.replicas.items():
             log = replica.log
             if log.is_active and log.progress:
-                for backup, heard_ns in log.progress.backups_heard_ns().items():
+                for follower, heard_ns in log.progress.followers_heard_ns().items():
                     if node.now_ns - heard_ns < timeout_ns:
-                        heard.add(backup)
+                        heard.add(follower)
                     else:
-                        silent.setdefault(backup, (group, NO_ACKNOWLEDGEMENT))
+                        silent.setdefault(follower, (group, NO_ACKNOWLEDGEMENT))
             elif log.status is Status.FOLLOWING and group in node.map.groups:
                 if node.now_ns - log.follower.arrived_ns < timeout_ns:
                     heard.add(log.primary)

@@ -1,6 +1,6 @@
 """Watches the nodes that draw plain requests (gateway/weights.py), because their silence would go unnoticed.
 
-A request that NATS delivers to a crashed or frozen primary passes no gateway that could report it. So a backup probes
+A request that NATS delivers to a crashed or frozen primary passes no gateway that could report it. So a follower probes
 a primary that has announced a weight, whenever the log's messages pause. A primary that has just become idle, serves
 only gets or is overloaded answers the probe, and is not suspected.
 
@@ -21,7 +21,7 @@ from nodes.status.heartbeats import suspicion_of
 
 SILENCE_NS = 100 * MILLISECOND_NS
 """A watched node is probed after this long without a message, and has this long and a round trip to reply."""
-NO_REPLY = "it draws requests, and its backups get no reply"
+NO_REPLY = "it draws requests, and its followers get no reply"
 
 
 @dataclass(slots=True)
@@ -32,7 +32,7 @@ class Peer:
     probed_ns: int = 0
     """Time of the first probe since `heard_ns`, or 0."""
     followed_in: str = ""
-    """A group in which this node was its backup at the last check."""
+    """A group in which this node was its follower at the last check."""
 
 
 class Lookout:

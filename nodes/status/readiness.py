@@ -10,7 +10,7 @@ from nodes.replication.local_log import Status
 from nodes.status.heartbeats import Beats
 
 LAG_OPERATIONS_MAX = 10_000
-"""A member that lacks more committed operations is still catching up. Under load a backup always lacks a few."""
+"""A member that lacks more committed operations is still catching up. Under load a follower always lacks a few."""
 
 
 def why_not_ready(id: str, map: ShardMap, beats: Beats, store_trouble: str) -> list[str]:

@@ -18,7 +18,7 @@ from bus_kv.tools.cli.output import picked
 from observability.console.monitor import COORDINATOR_S, ClusterMonitor, Probed, TakeoverShown
 from observability.console.text import escaped
 
-Role = Literal["primary", "backup", "learner"]
+Role = Literal["primary", "backup", "learner"]  # `top --json` calls a follower "backup"
 SILENT_SHOWN_S = 600
 """How long a coordinator that has fallen silent stays on the page. Its successor may have another id."""
 

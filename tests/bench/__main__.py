@@ -134,7 +134,7 @@ async def experiment(
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
       an acknowledgement, and the share of the later puts that get one.
     - disks (Linux, FUSE): the longest pause of eight Python callers when the primary's disk hangs or takes 2 s per
-      fsync, and when the primary is killed just as a backup returns. The last counts from the backup's connection.
+      fsync, and when the primary is killed just as a follower returns. The last counts from the follower's connection.
     - machines: one of three machines is killed or frozen, with its NATS server, node and coordinator. A Python client
       on each server writes every 20 ms, and has a lock and a session. It shows the longest pause, and what was lost.
     - compression (Linux, ss): three nodes, each on its own NATS server, with s2_fast on the routes and without. It

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _CALLERS = 8
 _AWAY_S = 6.0
-"""How long the backup is down before the second failure."""
+"""How long the follower is down before the second failure."""
 
 
 async def measure_disks(plan: Experiment, setup: Setup) -> Rows:

@@ -29,7 +29,9 @@ async def measure_sessions(plan: Experiment, setup: Setup) -> Rows:
             # As in a registry of services, the keys of one session are not neighbours.
             await session.put_many({f"service{i}/instance{number}": value for i in range(SESSION_KEYS)})
         (group,) = (await db.map()).groups
-        pids = {f"{id}, {'primary' if id == group.primary else 'backup'}": cluster.pids[id] for id in cluster.node_ids}
+        pids = {
+            f"{id}, {'primary' if id == group.primary else 'follower'}": cluster.pids[id] for id in cluster.node_ids
+        }
         pids["the client"] = os.getpid()
         await asyncio.sleep(TTL_MS / 1000)
         cores: dict[str, list[float]] = {name: [] for name in pids}

@@ -73,10 +73,10 @@ async def chaos(
 
     Faults:
 
-    - kill -9: kill-primary, kill-backup, kill-coordinator, kill-primary-and-coordinator, kill-all, kill-in-turn
-      (both backups and then the primary, whose disk is lost)
-    - SIGSTOP: pause-primary, pause-backup
-    - A link to NATS stalls in both directions or in one: cut-primary, cut-backup, mute-primary, deaf-primary
+    - kill -9: kill-primary, kill-follower, kill-coordinator, kill-primary-and-coordinator, kill-all, kill-in-turn
+      (both followers and then the primary, whose disk is lost)
+    - SIGSTOP: pause-primary, pause-follower
+    - A link to NATS stalls in both directions or in one: cut-primary, cut-follower, mute-primary, deaf-primary
     - NATS: restart-nats, lose-jetstream-leader (one of three servers)
     - One of three machines, with its NATS server, node and coordinator: kill-machine, freeze-machine
     - Layout changes: split and merge (every shard), move (every group), drain (one node), rebalance (starting with
@@ -88,9 +88,9 @@ async def chaos(
       reshape (like hand-over, while one node joins, another is drained and removed, and the cluster grows)
     - Disks: wipe-disk (a node is killed and restarts without data), slow-disk (every fsync takes 100 ms longer;
       needs strace)
-    - Disks on FUSE, which needs root: hang-primary-disk, hang-backup-disk, slow-primary-disk (2 s per fsync),
+    - Disks on FUSE, which needs root: hang-primary-disk, hang-follower-disk, slow-primary-disk (2 s per fsync),
       power-loss (one node), power-loss-all
-    - The primary forgets writes that only one backup has too, and that backup returns last: damage-log, older-image
+    - The primary forgets writes that only one follower has too, and that follower returns last: damage-log, older-image
 
     Examples:
 

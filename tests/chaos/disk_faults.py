@@ -102,22 +102,22 @@ async def without_power(cluster: ChaosCluster, names: list[str]) -> AsyncIterato
 
 @asynccontextmanager
 async def with_damaged_log(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """Only the primary and one backup have the newest writes. Both are killed, and the primary's log loses its end."""
-    primary, backup, behind = names
+    """Only the primary and a follower have the newest writes. Both are killed, and the primary's log loses its end."""
+    primary, follower, behind = names
     with closing(sqlite3.connect(cluster.folder / primary / LOG_NAME)) as log:
         log.execute("PRAGMA wal_checkpoint(PASSIVE)")  # a young log is all in its WAL, and would be lost as a whole
     await cluster.kill(behind)
     await _keep_writing(cluster, _WRITING_S)
-    await asyncio.gather(cluster.kill(primary), cluster.kill(backup))
+    await asyncio.gather(cluster.kill(primary), cluster.kill(follower))
     _damage(cluster.folder / primary / f"{LOG_NAME}-wal", next(cluster.variants))
-    async with _backup_returns_last(cluster, primary, backup, behind):
+    async with _follower_returns_last(cluster, primary, follower, behind):
         yield
 
 
 @asynccontextmanager
 async def with_older_image(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
     """As `with_damaged_log`, but the primary returns with an older copy of its directory, as a virtual machine may."""
-    primary, backup, behind = names
+    primary, follower, behind = names
     data, image = cluster.folder / primary, cluster.folder / "images" / primary
     await cluster.kill(behind)
     cluster.pause(primary)
@@ -125,20 +125,22 @@ async def with_older_image(cluster: ChaosCluster, names: list[str]) -> AsyncIter
     shutil.copytree(data, image)
     cluster.resume(primary)
     await _keep_writing(cluster, cluster.knobs.heartbeat_interval_s + _WITNESS_S)
-    await cluster.kill(backup)  # an image can hide the writes since the last stored heartbeat, so these end first
+    await cluster.kill(follower)  # an image can hide the writes since the last stored heartbeat, so these end first
     await asyncio.sleep(_QUIET_S)
     await cluster.kill(primary)
     shutil.rmtree(data)
     image.rename(data)
-    async with _backup_returns_last(cluster, primary, backup, behind):
+    async with _follower_returns_last(cluster, primary, follower, behind):
         if not cluster.has_reported_amnesia(primary):
             raise ClusterError(f"{primary} has not noticed that its directory is an older copy")
         yield
 
 
 @asynccontextmanager
-async def _backup_returns_last(cluster: ChaosCluster, primary: str, backup: str, behind: str) -> AsyncIterator[None]:
-    """Give the two others time to go on without the backup. If they lose writes by that, the checker finds it."""
+async def _follower_returns_last(
+    cluster: ChaosCluster, primary: str, follower: str, behind: str
+) -> AsyncIterator[None]:
+    """Give the two others time to go on without the follower. If they lose writes by that, the checker finds it."""
     cluster.may_forget.add(primary)
     await asyncio.gather(cluster.restart(primary), cluster.restart(behind))
     async with bus_kv.connect(options=cluster.connection) as db:
@@ -151,7 +153,7 @@ async def _backup_returns_last(cluster: ChaosCluster, primary: str, backup: str,
         await cluster.wipe(primary)
         await cluster.restart(primary)
     yield
-    await cluster.restart(backup)
+    await cluster.restart(follower)
 
 
 async def _keep_writing(cluster: ChaosCluster, duration_s: float) -> None:

@@ -81,7 +81,7 @@ async def _primary(cluster: ChaosCluster, db: Client, _: random.Random) -> list[
     return [await cluster.primary(db)]
 
 
-async def _backup(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
+async def _follower(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
     primary = await cluster.primary(db)
     return [rng.choice([node for node in cluster.node_ids if node != primary])]
 
@@ -153,16 +153,16 @@ async def _killed(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None
 
 @asynccontextmanager
 async def _killed_in_turn(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """Kill the backups, and later the primary with its disk. In between, it must not acknowledge any write."""
-    primary, *backups = names
-    await asyncio.gather(*map(cluster.kill, backups))
-    async with bus_kv.connect(options=cluster.connection) as db, in_time("no backup went down"):
-        while sum(node.state == "down" for node in (await db.map()).nodes) < len(backups):  # noqa: ASYNC110
+    """Kill the followers, and later the primary with its disk. In between, it must not acknowledge any write."""
+    primary, *followers = names
+    await asyncio.gather(*map(cluster.kill, followers))
+    async with bus_kv.connect(options=cluster.connection) as db, in_time("no follower went down"):
+        while sum(node.state == "down" for node in (await db.map()).nodes) < len(followers):  # noqa: ASYNC110
             await asyncio.sleep(_PAUSE_S)
     await asyncio.sleep(_ALONE_S)
     await cluster.kill(primary)
     await cluster.wipe(primary)
-    await asyncio.gather(*map(cluster.restart, backups))
+    await asyncio.gather(*map(cluster.restart, followers))
     yield
     await cluster.restart(primary)
 
@@ -386,7 +386,7 @@ FAULTS: dict[str, Fault] = {
     fault.name: fault
     for fault in (
         Fault("kill-primary", _primary, _killed),
-        Fault("kill-backup", _backup, _killed),
+        Fault("kill-follower", _follower, _killed),
         Fault("kill-coordinator", _coordinator, _killed),
         Fault("kill-primary-and-coordinator", _primary_and_coordinator, _killed),
         Fault("kill-all", _all, _killed, is_tolerated=False),
@@ -402,9 +402,9 @@ FAULTS: dict[str, Fault] = {
         Fault("hand-over", _any_victims, _killed_in_hand_over, moves_shards=True, groups=2),
         Fault("reshape", _any_victims, _killed_while_reshaping, moves_shards=True, groups=0),
         Fault("pause-primary", _primary, _paused, may_be_short=True, strands_primary=True),
-        Fault("pause-backup", _backup, _paused, may_be_short=True),
+        Fault("pause-follower", _follower, _paused, may_be_short=True),
         Fault("cut-primary", _primary, _cut(), links=True, may_be_short=True, strands_primary=True),
-        Fault("cut-backup", _backup, _cut(), links=True, may_be_short=True),
+        Fault("cut-follower", _follower, _cut(), links=True, may_be_short=True),
         Fault("mute-primary", _primary, _cut(from_bus=False), links=True, may_be_short=True, strands_primary=True),
         Fault("deaf-primary", _primary, _cut(to_bus=False), links=True, may_be_short=True, strands_primary=True),
         Fault("restart-nats", _servers, _without_servers, is_tolerated=False),
@@ -416,7 +416,7 @@ FAULTS: dict[str, Fault] = {
         Fault("wipe-disk", _node, _wiped),
         Fault("slow-disk", _node, _slow_disk, program="strace"),
         Fault("hang-primary-disk", _primary, disk_faults.hung, may_be_short=True, strands_primary=True, fuse=True),
-        Fault("hang-backup-disk", _backup, disk_faults.hung, may_be_short=True, fuse=True),
+        Fault("hang-follower-disk", _follower, disk_faults.hung, may_be_short=True, fuse=True),
         Fault("slow-primary-disk", _primary, disk_faults.slow_primary, strands_primary=True, fuse=True),
         Fault("power-loss", _node, disk_faults.without_power, fuse=True),
         Fault("power-loss-all", _nodes, disk_faults.without_power, is_tolerated=False, fuse=True),

@@ -174,7 +174,7 @@ def test_a_single_member_waits_for_the_operator_too() -> None:
     only_an_operator_gives_up_what_all_have_forgotten(nodes=1)
 
 
-@pytest.mark.parametrize("victim", [0, 2], ids=["primary", "backup"])
+@pytest.mark.parametrize("victim", [0, 2], ids=["primary", "follower"])
 def test_with_the_others_up_the_amnesia_ends_by_itself(victim: int) -> None:
     story = Story()
     cluster, node = story.cluster, story.cluster.nodes[victim]

@@ -92,13 +92,13 @@ def test_a_pause_of_the_process_is_no_fault_of_its_disk() -> None:
 
 
 def all_disks_slow_down(delay_ms: int) -> None:
-    """The disks of the backups follow a little after the primary's, so they have reported nothing when it does."""
+    """The disks of the followers follow a little after the primary's, so they have reported nothing when it does."""
     story = Story()
-    epochs, (primary, *backups) = story.cluster.epochs(), story.cluster.nodes
+    epochs, (primary, *followers) = story.cluster.epochs(), story.cluster.nodes
     slow_down(story, primary, 2)
     story.put("apple", "1")
     story.rest(delay_ms)
-    for node in backups:
+    for node in followers:
         slow_down(story, node, 2)
     story.rest(15_000)
     assert (faults(story), story.cluster.epochs()) == (["n1", "n2", "n3"], epochs)
@@ -155,7 +155,7 @@ def test_a_primary_stays_if_the_others_could_not_commit() -> None:
     assert story.cluster.epochs() == epochs
 
 
-def test_a_hung_backup_keeps_a_bounded_tail_and_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_follower_keeps_a_bounded_tail_and_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower, "TAIL_BYTES_MAX", 5000)
     story = Story()
     slow_down(story, story.cluster.nodes[2], HANGS_S)
@@ -191,7 +191,7 @@ def second_failure(victim: int, does_hang: bool = False, outages: int = 1) -> fl
 
 @pytest.mark.parametrize("outages", [1, 3], ids=["first outage", "quarantined"])
 @pytest.mark.parametrize("does_hang", [False, True], ids=["crash", "hung disk"])
-@pytest.mark.parametrize("victim", [0, 1], ids=["primary", "backup"])
+@pytest.mark.parametrize("victim", [0, 1], ids=["primary", "follower"])
 def test_a_former_member_completes_the_majority_at_once(victim: int, does_hang: bool, outages: int) -> None:
     assert second_failure(victim, does_hang, outages) < 3
 

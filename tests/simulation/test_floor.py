@@ -68,15 +68,15 @@ def test_any_three_of_five_nodes_serve_again() -> None:
 def test_writes_at_one_go_on_without_a_majority_and_commit_when_it_returns() -> None:
     stage = Move()
     stage.lead("n1")
-    backups = stage.cluster.nodes[1:]
-    for node in backups:
+    followers = stage.cluster.nodes[1:]
+    for node in followers:
         node.crash()
     stage.rest(20_000)
     ops = [{"op": "put", "key": key, "value": "never"} for key in "az"]
     assert "n2, n3 are missing" in stage.request("txn", ops=ops).message
     counts = [stage.request("incr", key="a", consistency="one")["value"] for _ in range(100)]
     assert counts == [b"%d" % i for i in range(1, 101)]
-    for node in backups:
+    for node in followers:
         stage.cluster.start_node(node)
     stage.until(lambda: stage.cluster.is_at_rest, "a whole cluster")
     assert (stage.value("a"), stage.value("z")) == (b"100", None)
@@ -108,9 +108,9 @@ def test_a_group_on_one_disk_keeps_its_log_for_the_former_members() -> None:
     """A snapshot would first erase their replicas, which are the only other copies."""
     stage = Move(min_copies=1, flush_interval_ms=1, log_keep_bytes=0, checkpoint_interval_s=0.01)
     stage.lead("n1")
-    primary, *backups = stage.cluster.nodes
+    primary, *followers = stage.cluster.nodes
     first_missed = stage.request("put", key="a", value="", consistency="all")["version"][1] + 1
-    for node in backups:
+    for node in followers:
         node.crash()
     stage.until(lambda: members(stage) == ["n1"] and stage.cluster.is_serving, "a single member")
     for i in range(100):

@@ -197,22 +197,22 @@ def test_a_wiped_node_that_keeps_its_incarnation_loses_what_was_acknowledged(mon
 
 
 def primary_goes_on_alone() -> bool:
-    """Crash all nodes while only the backups have a write on disk, and restart the primary alone.
+    """Crash all nodes while only the followers have a write on disk, and restart the primary alone.
 
     Return whether the write was acknowledged.
     """
     story = Story()
     request(story, "config", min_copies=1)
     story.rest(100)  # If the new map found the disk full, the primary would refuse the put.
-    primary, *backups = story.cluster.nodes
+    primary, *followers = story.cluster.nodes
     (coordinator,) = story.cluster.coordinators
     assert primary.disk is not None
-    coordinator.crash()  # Otherwise a backup would take over.
+    coordinator.crash()  # Otherwise a follower would take over.
     primary.disk.full_until_ns = story.world.now_ns + 3600 * SECOND_NS
     story.put("apple", "1")
     story.rest(100)
     is_acknowledged = bool(story.replies)
-    for node in (*backups, primary):
+    for node in (*followers, primary):
         node.crash()
     primary.disk.full_until_ns = 0
     story.cluster.start_coordinator(coordinator)

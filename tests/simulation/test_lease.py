@@ -63,7 +63,7 @@ class Leased(Stage):
     def settle(self) -> None:
         """Take the present roles for the old ones, and write the key."""
         self.epoch, self.old = self.group.epoch, self.cluster.peers[self.group.primary]
-        self.backups = [self.cluster.peers[m.node] for m in self.group.members if m.node != self.old.name]
+        self.followers = [self.cluster.peers[m.node] for m in self.group.members if m.node != self.old.name]
         self.version = self.put(b"old")["version"]
 
     @property
@@ -155,12 +155,12 @@ def the_primary_is_cut_off() -> None:
     stage.assert_not_stale()
 
 
-def the_backups_restart_after_granting() -> None:
+def the_followers_restart_after_granting() -> None:
     stage = Leased(hello_wait_ms=10)
     stage.cut_off()
-    for backup in stage.backups:
-        backup.crash()
-        stage.cluster.start_node(backup)
+    for follower in stage.followers:
+        follower.crash()
+        stage.cluster.start_node(follower)
     stage.rest(100)
     stage.assert_leased()
     stage.replace_primary()
@@ -204,7 +204,7 @@ def only_a_learner_hears_the_primary() -> None:
     (learner,) = [node for node in stage.cluster.nodes if not stage.group.member(node.name)]
     # Without its reports the coordinator does not make it a member.
     stage.is_lost = lambda sender, to, _: (sender, to) == (learner.name, "c1") and bool(stage.group.learners)
-    stage.cluster.order(stage.client, "move", shard="g1", to=learner.name, **{"from": stage.backups[0].name})
+    stage.cluster.order(stage.client, "move", shard="g1", to=learner.name, **{"from": stage.followers[0].name})
     stage.until(lambda: stage.cluster.is_serving and bool(stage.group.learners), "a learner")
     stage.rest(50)
     stage.settle()
@@ -214,15 +214,15 @@ def only_a_learner_hears_the_primary() -> None:
     stage.assert_not_stale()
 
 
-def one_of_four_backups_hears_the_primary() -> None:
+def one_of_four_followers_hears_the_primary() -> None:
     stage = Leased(nodes=5, replication_factor=5)
-    stage.cut_off(stage.backups[0])
+    stage.cut_off(stage.followers[0])
     stage.assert_leased()
     stage.replace_primary(while_reading=True)
     stage.assert_not_stale()
 
 
-def only_the_sealed_backups_hear_the_primary() -> None:
+def only_the_sealed_followers_hear_the_primary() -> None:
     stage = Leased()
     stage.cut_off(but=REPLICATION)
     stage.replace_primary(while_reading=True)
@@ -234,7 +234,7 @@ def the_primary_hands_over_and_hears_no_more() -> None:
     began_ns = stage.world.now_ns
     stage.is_lost = lambda _sender, to, type: to == stage.old.name and type != "seal"
     stage.assert_leased()
-    stage.replace_primary(verb="transfer", to=stage.backups[0].name)
+    stage.replace_primary(verb="transfer", to=stage.followers[0].name)
     stage.assert_not_stale()
     assert stage.world.now_ns - began_ns < LONG_MS * MILLISECOND_NS // 4, "RL5: a planned transfer does not wait"
 
@@ -260,7 +260,7 @@ def the_clock_of_the_primary_is_the_slowest() -> None:
     stage.assert_not_stale()
 
 
-def only_the_backups_know_that_the_lease_is_off() -> None:
+def only_the_followers_know_that_the_lease_is_off() -> None:
     stage = Leased()
     stage.cut_off(but=REPLICATION)
     stage.cluster.order(stage.client, "config", read_lease=False)
@@ -272,17 +272,17 @@ def only_the_backups_know_that_the_lease_is_off() -> None:
 
 STORIES: dict[Callable[[], None], Callable[[pytest.MonkeyPatch], None]] = {
     the_primary_is_cut_off: planted.no_wait,
-    the_backups_restart_after_granting: planted.no_wait_after_a_restart,
+    the_followers_restart_after_granting: planted.no_wait_after_a_restart,
     the_seal_is_repeated: planted.a_second_seal_reports_no_rest,
     a_later_attempt_seals_again: planted.a_second_seal_reports_no_rest,
     grants_arrive_after_the_failover: planted.lease_begins_at_the_acknowledgement,
     only_a_learner_hears_the_primary: planted.a_learner_grants,
-    one_of_four_backups_hears_the_primary: planted.one_backup_suffices,
-    only_the_sealed_backups_hear_the_primary: planted.a_sealed_member_still_grants,
+    one_of_four_followers_hears_the_primary: planted.one_follower_suffices,
+    only_the_sealed_followers_hear_the_primary: planted.a_sealed_member_still_grants,
     the_primary_hands_over_and_hears_no_more: planted.a_sealed_primary_keeps_its_lease,
     the_primary_is_paused: planted.clock_read_before_the_request,
     the_clock_of_the_primary_is_the_slowest: planted.no_margin_for_drift,
-    only_the_backups_know_that_the_lease_is_off: planted.the_primary_assumes_the_length,
+    only_the_followers_know_that_the_lease_is_off: planted.the_primary_assumes_the_length,
 }
 """Story -> the bug that it catches."""
 
@@ -312,7 +312,7 @@ def test_the_checks_of_random_runs_notice_a_lease_that_outlasts_its_epoch(monkey
 # ---- which reads use the lease (RL6) ----
 
 
-def test_only_gets_and_scans_at_quorum_need_no_backup() -> None:
+def test_only_gets_and_scans_at_quorum_need_no_follower() -> None:
     stage = Leased()
     stage.is_lost = lambda _sender, _to, type: type in REPLICATION
     assert stage.answer()["value"] == b"old"
@@ -331,10 +331,10 @@ def test_only_gets_and_scans_at_quorum_need_no_backup() -> None:
 
 
 def test_a_majority_of_the_members_is_no_lease_if_w_is_larger() -> None:
-    """With three members of five, W is three. So the one backup that is cut off would be a seal quorum."""
+    """With three members of five, W is three. So the one follower that is cut off would be a seal quorum."""
     stage = Leased(replication_factor=5, read_lease_ms=100)
     assert (len(stage.group.members), stage.group.quorum) == (3, 3)
-    stage.cut_off(stage.backups[0])
+    stage.cut_off(stage.followers[0])
     stage.assert_leased()
     stage.keep_reading(200)
     assert stage.answer() == {}
@@ -373,7 +373,7 @@ def test_between_regions_even_a_rare_read_needs_no_round_and_the_longer_lease_is
     stage.assert_not_stale()
 
 
-def test_without_a_lease_every_read_needs_a_backup() -> None:
+def test_without_a_lease_every_read_needs_a_follower() -> None:
     stage = Leased()
     stage.cluster.order(stage.client, "config", read_lease=False)
     stage.keep_reading(300)

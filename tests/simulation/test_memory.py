@@ -17,7 +17,7 @@ def key_of(number: int) -> str:
     return str(number).ljust(4000, "x")
 
 
-class SmallBackup(Stage):
+class SmallFollower(Stage):
     def __init__(self) -> None:
         super().__init__([Layout("default", [], ["g1"])])
         self.connect()
@@ -43,8 +43,8 @@ class SmallBackup(Stage):
         return not isinstance(outcome, Exception)
 
 
-def test_the_primary_refuses_growth_for_a_backup_with_less_memory() -> None:
-    stage = SmallBackup()
+def test_the_primary_refuses_growth_for_a_follower_with_less_memory() -> None:
+    stage = SmallFollower()
     assert [stage.put(key_of(number)) for number in range(FITTING + 2)] == [True] * (FITTING + 1) + [False]
     stage.wait(2 * SECOND_NS)
     assert any(f"{stage.small.name} has no memory" in reason for reason in stage.request("health")["reasons"])
@@ -55,8 +55,8 @@ def test_the_primary_refuses_growth_for_a_backup_with_less_memory() -> None:
     assert stage.put("new")
 
 
-def test_the_primary_counts_the_keys_that_a_lagging_backup_has_yet_to_get() -> None:
-    stage = SmallBackup()
+def test_the_primary_counts_the_keys_that_a_lagging_follower_has_yet_to_get() -> None:
+    stage = SmallFollower()
     assert all([stage.put(key_of(number)) for number in range(FITTING - 2)])
     stage.small.cut_in = True
     assert [stage.put(key_of(FITTING + number)) for number in range(4)] == [True] * 3 + [False]

@@ -9,10 +9,10 @@ import pytest
 from tests.simulation.planted.replication import (
     all_is_every_reachable_member,
     any_single_member_is_sealed,
-    backup_acknowledges_before_fsync,
     cut_below_commit_seq,
     dedup_lost_in_a_snapshot,
     dedup_not_shared_while_uncommitted,
+    follower_acknowledges_before_fsync,
 )
 from tests.simulation.planted.search import expect_violation
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     [
         (cut_below_commit_seq, "R2"),
         (dedup_lost_in_a_snapshot, "R6|exactly once"),
-        (backup_acknowledges_before_fsync, "R4|R13|durability"),
+        (follower_acknowledges_before_fsync, "R4|R13|durability"),
         (any_single_member_is_sealed, "R2|R3|durability"),
         (all_is_every_reachable_member, "R4"),
         (dedup_not_shared_while_uncommitted, "exactly once|R6|definite"),

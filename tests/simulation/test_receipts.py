@@ -106,7 +106,7 @@ class Writer:
         if isinstance(outcome, Receipt) and outcome.version is not None:
             self.versions.append(outcome.version)
         for version in self.versions[-3:]:
-            # Query either before the backups have the write, or later.
+            # Query either before the followers have the write, or later.
             pause_ms = self.random.choice([0, self.random.randint(0, 400)])
             self.world.after(pause_ms * MILLISECOND_NS, partial(self.query, version))
         self.world.after(self.random.randint(0, 50) * MILLISECOND_NS, self.put)

@@ -26,7 +26,7 @@ def test_a_cut_has_the_ttl_of_a_key_that_expires_during_its_pause() -> None:
     run(51156, has_cuts=True, has_refreshes=True)
 
 
-def backups_ignore_refreshes(patch: pytest.MonkeyPatch) -> None:
+def followers_ignore_refreshes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(store, "logged_refreshes", lambda _batches: {})
 
 
@@ -57,7 +57,7 @@ def leaves_forget_that_they_were_refreshed(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "promise"),
     [
-        (backups_ignore_refreshes, "before its end|the log says"),
+        (followers_ignore_refreshes, "before its end|the log says"),
         (refreshes_are_not_indexed, "before its end|the log says"),
         (cuts_see_later_refreshes, "B8"),
         (leaves_forget_that_they_were_refreshed, "B8"),

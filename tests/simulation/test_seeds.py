@@ -133,7 +133,7 @@ def refusals_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def freshness_taken_from_the_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup dates its data by the arrival of a message, and a primary always considers its data fresh."""
+    """A follower dates its data by the arrival of a message, and a primary always considers its data fresh."""
 
     def fresh_ns(self: ReplicatedLog) -> int:
         return self.now_ns if self.is_active else self.follower.arrived_ns

@@ -116,40 +116,40 @@ def test_the_weight_follows_the_traffic_and_nobody_is_suspected_when_it_ends() -
     assert plain.suspicions == []
 
 
-def test_backups_relay_nothing_between_regions() -> None:
+def test_followers_relay_nothing_between_regions() -> None:
     """A get at ONE would leave its region."""
     plain = Plain()
     plain.cluster.order(plain.cluster.coordinators[0], "config", round_trip_ms=80)
-    backups = [machine_of(node) for node in plain.cluster.nodes if node is not plain.primary]
+    followers = [machine_of(node) for node in plain.cluster.nodes if node is not plain.primary]
     plain.send(300)
     plain.send(250, every_ms=0.4)
-    before = sum([backup.endpoints["put"].requests for backup in backups])
+    before = sum([follower.endpoints["put"].requests for follower in followers])
     plain.send(100, every_ms=0.4)
-    assert sum([backup.endpoints["put"].requests for backup in backups]) > before
+    assert sum([follower.endpoints["put"].requests for follower in followers]) > before
 
 
 @pytest.mark.slow
-def test_backups_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
+def test_followers_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
     plain = Plain()
-    primary, backups = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]
+    primary, followers = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]
 
-    def forwarded_by_backups(ms: int, every_ms: float) -> int:
-        before = sum([machine_of(node).endpoints["put"].requests for node in backups])
+    def forwarded_by_followers(ms: int, every_ms: float) -> int:
+        before = sum([machine_of(node).endpoints["put"].requests for node in followers])
         plain.send(ms, every_ms=every_ms)
         plain.rest(20)
-        return sum([machine_of(node).endpoints["put"].requests for node in backups]) - before
+        return sum([machine_of(node).endpoints["put"].requests for node in followers]) - before
 
     plain.send(300)
-    assert forwarded_by_backups(400, 2) > 0
+    assert forwarded_by_followers(400, 2) > 0
     plain.send(250, every_ms=0.4)
-    assert forwarded_by_backups(100, 0.4) == 0
+    assert forwarded_by_followers(100, 0.4) == 0
     assert len(plain.acknowledged_ns) == len(plain.sent_ns)
 
-    direct = plain.cluster.subjects.verb("put", backups[0].name)
-    before = machine_of(backups[0]).endpoints["put"].requests
-    plain.cluster.bus.publish(backups[1], direct, b'{"key":"a","value":"v"}')
+    direct = plain.cluster.subjects.verb("put", followers[0].name)
+    before = machine_of(followers[0]).endpoints["put"].requests
+    plain.cluster.bus.publish(followers[1], direct, b'{"key":"a","value":"v"}')
     plain.rest(20)
-    assert machine_of(backups[0]).endpoints["put"].requests == before + 1
+    assert machine_of(followers[0]).endpoints["put"].requests == before + 1
 
     primary.crash()
     gap_s, answered = plain.send_through_outage()
@@ -217,7 +217,7 @@ def test_a_crash_of_the_primary_stops_puts_for_less_than_700_ms() -> None:
 
 @pytest.mark.parametrize("verb", ["put", "get"])
 @pytest.mark.parametrize(("fault", "limit_ms"), [("crash", 700), ("freeze", 1500)])
-def test_backups_notice_the_loss_of_a_primary_that_all_callers_wait_for(verb: str, fault: str, limit_ms: int) -> None:
+def test_followers_notice_the_loss_of_a_primary_that_all_callers_wait_for(verb: str, fault: str, limit_ms: int) -> None:
     plain = Plain()
     plain.send(500, verb)
     plain.rest(20)
@@ -246,7 +246,7 @@ def test_each_successor_outweighs_the_frozen_primaries_until_they_are_gone() -> 
     assert plain.weights[plain.primary.name] == 48
 
 
-def test_reads_at_one_reach_the_backups_if_a_frozen_primary_cannot_be_replaced() -> None:
+def test_reads_at_one_reach_the_followers_if_a_frozen_primary_cannot_be_replaced() -> None:
     plain = Plain(nodes=2, factor=2)
     plain.send(500, "get", consistency="one")
     frozen = plain.primary

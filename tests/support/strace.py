@@ -49,7 +49,7 @@ class Trace:
         return min(ends)
 
     def matched_at(self, seq: int) -> float:
-        """Return when this backup first acknowledged the seq to its primary."""
+        """Return when this follower first acknowledged the seq to its primary."""
         return next(at for at, match in self._matches() if match >= seq)
 
     def _matches(self) -> list[tuple[float, int]]:

@@ -98,7 +98,7 @@ class Heartbeat:
     queue_weights: dict[Text, Count] = field(default_factory=dict)
     """The node's further subscriptions in the queue group, by subject without the root: `put`, `get.>`."""
     wants_relays: bool = False
-    """Whether the node leads all groups and is so busy that its backups should pass plain requests on unread."""
+    """Whether the node leads all groups and is so busy that its followers should pass plain requests on unread."""
     is_short_of_subscriptions: bool = False
     """Whether NATS has recently refused such a subscription."""
     strains: list[str] = field(default_factory=list)

@@ -37,7 +37,7 @@ class FromPrimary(Notice, rename={"primary": "from", "sent_ns": "at"}):
 
 
 class AppendEntries(FromPrimary, tag="append"):
-    """New entries, or none in a keepalive. Backups and learners answer with `Ack`."""
+    """New entries, or none in a keepalive. Followers and learners answer with `Ack`."""
 
     seen: dict[str, tuple[Count, Difference]]
     """For each replica, in its clock: its first acknowledgement, and a time at which `commit` was current."""
@@ -49,7 +49,7 @@ class AppendEntries(FromPrimary, tag="append"):
 
 
 class ReadIndex(FromPrimary, tag="read_index"):
-    """Asks a backup to confirm, with an `Ack`, that it has promised no later epoch (R5)."""
+    """Asks a follower to confirm, with an `Ack`, that it has promised no later epoch (R5)."""
 
 
 class Ack(Notice, tag="ack", rename={"primary_sent_ns": "heard", "own_clock_ns": "at"}):

@@ -15,13 +15,13 @@ SINGLE_WRITES_MAX = 2000
 async def measure_sizing(plan: BenchPlan, setup: Setup) -> list[dict[str, object]]:
     """Write keys of 16 bytes with random values: from one caller, then from many, then again. Raises ClusterError.
 
-    A row has the CPU time per write of the primary, of a backup and of NATS, and the sizes on the primary afterwards.
+    A row has the CPU time per write of the primary, of a follower and of NATS, and the sizes on the primary afterwards.
     """
     async with setup.cluster() as cluster, bus_kv.connect(options=cluster.connection) as db:
         (group,) = (await db.map()).groups
         primary = group.primary
-        backup = next((id for id in group.members if id != primary), None)
-        names = {"primary": primary, "backup": backup, "NATS": "nats-server"}
+        follower = next((id for id in group.members if id != primary), None)
+        names = {"primary": primary, "backup": follower, "NATS": "nats-server"}  # the names in --json
         pids = {role: cluster.pids[name] for role, name in names.items() if name}
 
         async def write(numbers: range) -> None:

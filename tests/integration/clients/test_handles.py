@@ -294,7 +294,7 @@ async def test_a_mirror_keeps_the_last_good_value_even_across_a_gap(db: Client, 
         await until_true(lambda: mirror == {"new": TEA})
 
 
-async def test_a_mirror_admits_that_it_may_be_stale_while_only_backups_answer(
+async def test_a_mirror_admits_that_it_may_be_stale_while_only_followers_answer(
     shared: Cluster, orders: KeyspaceHandle[Order]
 ) -> None:
     primary = await shared.primary((await orders.put("a", TEA)).shard)

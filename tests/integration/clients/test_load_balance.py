@@ -36,7 +36,7 @@ async def read(db: Client) -> None:
 
 @pytest.mark.slow
 async def test_reads_at_one_continue_under_each_strategy(nats_url: str, tmp_path: Path) -> None:
-    """The dead node is the primary, so only backups can reply."""
+    """The dead node is the primary, so only followers can reply."""
     async with cluster_on(nats_url, tmp_path, nodes=3, **NO_DETECTION) as cluster:
         options = ConnectOptions(servers=(nats_url,), root=cluster.root)
         async with bus_kv.connect(options=options, load_balance="round_robin") as db:

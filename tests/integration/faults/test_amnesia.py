@@ -1,4 +1,4 @@
-"""Only the primary and one backup have some writes, and the primary forgets them (R15, R16)."""
+"""Only the primary and one follower have some writes, and the primary forgets them (R15, R16)."""
 
 import json
 import shutil
@@ -45,7 +45,7 @@ async def until_doctor_says(cluster: Cluster, *texts: str) -> None:
 
 
 @pytest.mark.parametrize("damage", [*[*LOG_DAMAGE][:1], *map(slow, [*[*LOG_DAMAGE][1:], OLDER_COPY, HIDDEN_REPLICA])])
-async def test_quorum_waits_for_the_backup_and_nothing_is_lost(nats_url: str, tmp_path: Path, damage: str) -> None:
+async def test_quorum_waits_for_the_follower_and_nothing_is_lost(nats_url: str, tmp_path: Path, damage: str) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, flush_interval_ms=NEVER_MS) as cluster:
         await cluster.admin("transfer", shard="s1", to="n1")
         await cluster.stop("n3")

@@ -32,7 +32,7 @@ async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["cut-primary", "kill-in-turn", "pause-backup", "wipe-disk"])
+@pytest.mark.parametrize("fault", ["cut-primary", "kill-in-turn", "pause-follower", "wipe-disk"])
 async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     ran = await chaos(tmp_path, "--fault", fault, *SHORT)
     document = json.loads((tmp_path / "chaos-report.json").read_text())
@@ -115,7 +115,7 @@ async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
-    endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", "--light", *FAST_DETECTION)
+    endless = ("--fault", "kill-follower", "--times", "1000", "--operations", "1000", "--light", *FAST_DETECTION)
     process = await start_module("tests.chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
     assert process.stderr is not None
     async with asyncio.timeout(DEADLINE_S):

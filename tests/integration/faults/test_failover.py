@@ -138,8 +138,8 @@ async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(clus
 
 
 @pytest.mark.slow
-async def test_backups_detect_the_death_of_an_idle_primary(cluster: Cluster) -> None:
-    """The backups notice long before three heartbeats are missed."""
+async def test_followers_detect_the_death_of_an_idle_primary(cluster: Cluster) -> None:
+    """The followers notice long before three heartbeats are missed."""
     events = Events()
     await events.listen(cluster)
     await cluster.bus.ok("put", key="a", value="1", consistency="all")

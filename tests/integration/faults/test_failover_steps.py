@@ -118,7 +118,7 @@ async def test_a_spare_node_replaces_a_dead_primary(nats_url: str, tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_a_backup_comes_back_empty_and_the_other_one_dies(cluster: Cluster) -> None:
+async def test_a_follower_comes_back_empty_and_the_other_one_dies(cluster: Cluster) -> None:
     """The primary has all the data and keeps serving."""
     recorder = Recorder(cluster, levels=LEVELS)
     await recorder.until_more(50)

@@ -75,7 +75,7 @@ async def test_without_its_only_member_a_shard_is_unavailable(nats_url: str, tmp
 
 
 @pytest.mark.slow
-async def test_health_reports_a_dead_backup_immediately(cluster: Cluster) -> None:
+async def test_health_reports_a_dead_follower_immediately(cluster: Cluster) -> None:
     await cluster.lose("n3")
     health = await cluster.bus.ok("health")
     assert (health["status"], health["serving"]) == ("degraded", True)

@@ -32,10 +32,10 @@ async def test_every_counted_member_has_fsynced_before_the_acknowledgement(nats_
 
 
 def assert_in_order(traces: dict[str, Trace], value: bytes, seq: int, counted: int) -> None:
-    primary, *backups = (traces[node] for node in NODES)
+    primary, *followers = (traces[node] for node in NODES)
     answered = primary.replied_at(seq)
     assert primary.append_of(value) < primary.durable_at(value) <= answered
-    for backup in backups:
-        assert backup.append_of(value) < backup.durable_at(value) <= backup.matched_at(seq)
+    for follower in followers:
+        assert follower.append_of(value) < follower.durable_at(value) <= follower.matched_at(seq)
     durable = [trace for trace in traces.values() if trace.durable_at(value) <= answered]
     assert len(durable) >= counted, value

@@ -51,7 +51,7 @@ async def test_a_full_state_disk_stalls_writes_until_space_is_freed(
         assert [v for v in acked.values() if v not in versions] == []
 
 
-async def test_a_full_backup_does_not_block_writes_and_catches_up(
+async def test_a_full_follower_does_not_block_writes_and_catches_up(
     small_disk: Path, nats_url: str, tmp_path: Path
 ) -> None:
     async with cluster_on(nats_url, tmp_path / "c", nodes=0, layout_wait_s=10) as cluster:
@@ -75,10 +75,10 @@ async def test_a_full_backup_does_not_block_writes_and_catches_up(
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-async def test_a_backup_takes_over_from_a_primary_with_a_full_disk(
+async def test_a_follower_takes_over_from_a_primary_with_a_full_disk(
     small_disk: Path, nats_url: str, tmp_path: Path, nodes: int
 ) -> None:
-    """With two members and a lowered floor, the backup continues alone until space is freed."""
+    """With two members and a lowered floor, the follower continues alone until space is freed."""
     knobs: dict[str, Any] = {
         "layout_wait_s": 10,
         "replication_factor": nodes,

@@ -33,7 +33,7 @@ async def refusal(cluster: Cluster, subject: str, *missing: str, **fields: Any) 
     return reply
 
 
-async def lose_backups(cluster: Cluster) -> None:
+async def lose_followers(cluster: Cluster) -> None:
     """Kill n2 and n3 at once, and wait until the coordinator has declared both down."""
     cluster.kill("n2")
     cluster.kill("n3")
@@ -49,7 +49,7 @@ async def test_one_disk_acknowledges_nothing_and_any_two_nodes_serve_again(nats_
     async with cluster_on(nats_url, tmp_path, nodes=3, **LONG_OUTAGE) as cluster:
         bus = cluster.bus
         await bus.ok("put", key="before", value="1", consistency="all")
-        await lose_backups(cluster)
+        await lose_followers(cluster)
 
         refused = await refusal(cluster, "put", "n2", "n3", key="during", value="2")
         assert_failure(refused, "SHARD_UNAVAILABLE", 503, retry=True, says="min_copies")
@@ -82,7 +82,7 @@ async def test_one_disk_acknowledges_nothing_and_any_two_nodes_serve_again(nats_
 async def test_a_node_with_an_empty_disk_refills_the_group(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
         await cluster.bus.ok("put", key="before", value="1")
-        await lose_backups(cluster)
+        await lose_followers(cluster)
         await cluster.bus.ok("put", key="weak", value="2", consistency="one")
         shutil.rmtree(cluster.data("n2"))
         cluster.restart("n2")
@@ -103,7 +103,7 @@ async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_p
     async with cluster_on(nats_url, tmp_path, nodes=3, **LONG_OUTAGE) as cluster:
         bus = cluster.bus
         await cluster.admin("create_keyspace", keyspace="cache", group="g1")
-        await lose_backups(cluster)
+        await lose_followers(cluster)
         await refusal(cluster, "put", "n2", "n3", keyspace="cache", key="k", value="1")
 
         ran = await cluster.command("config", "set", "min_copies", "1", "--keyspace", "cache")

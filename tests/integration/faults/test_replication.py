@@ -87,13 +87,13 @@ async def has_members(cluster: Cluster, count: int) -> bool:
 async def test_unreplicated_writes_are_rolled_back_when_the_primary_returns(manual: Cluster) -> None:
     await manual.bus.ok("put", key="kept", value="1", request_id="w:1", consistency="all")
     epoch = (await manual.shard())["epoch"]
-    for backup in ("n2", "n3"):
-        manual.kill(backup)
+    for follower in ("n2", "n3"):
+        manual.kill(follower)
     ops = [{"op": "put", "key": "lost", "value": "1"}]
     lost = await manual.bus.ok("shard.s1.request", epoch=epoch, ops=ops, request_id="w:2", consistency="one")
     manual.kill("n1")
-    for backup in ("n2", "n3"):
-        manual.restart(backup)
+    for follower in ("n2", "n3"):
+        manual.restart(follower)
     await manual.admin("failover", shard="s1")
     assert (await manual.until_ok("get", key="lost"))["found"] is False
     assert (await manual.until_ok("get", key="kept"))["value"] == "1"

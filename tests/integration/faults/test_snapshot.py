@@ -105,7 +105,7 @@ async def test_a_member_that_returns_stops_the_copy_to_a_spare_node(nats_url: st
 
 
 async def leave_behind(cluster: Cluster, node: str) -> None:
-    """Kill a backup and write more than the logs of the others keep."""
+    """Kill a follower and write more than the logs of the others keep."""
     cluster.kill(node)
 
     async def is_out() -> bool:

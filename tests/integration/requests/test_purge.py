@@ -141,13 +141,13 @@ async def test_a_purge_covers_a_write_whose_rollback_is_reported_later(nats_url:
 
         await cluster.bus.ok("put", key="key", value="secret", consistency="all")
         epoch = (await cluster.shard())["epoch"]
-        for backup in NODES[1:]:
-            cluster.kill(backup)
+        for follower in NODES[1:]:
+            cluster.kill(follower)
         ops = [{"op": "put", "key": "key", "value": "secret"}, {"op": "put", "key": "lost", "value": "shown"}]
         await cluster.bus.ok("shard.s1.request", epoch=epoch, ops=ops, consistency="one")
         cluster.kill("n1")
-        for backup in NODES[1:]:
-            cluster.restart(backup)
+        for follower in NODES[1:]:
+            cluster.restart(follower)
         await cluster.admin("failover", shard="s1")
         await cluster.until_ok("purge", key="key", request_id="purge:1")
         cluster.restart("n1")

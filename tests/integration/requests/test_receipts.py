@@ -105,14 +105,14 @@ async def test_the_primary_serves_receipts_on_the_shard_subject(shared: Cluster,
 @pytest.mark.slow
 async def test_all_waits_for_a_member_that_is_down(cluster: Cluster, db: bus_kv.Client) -> None:
     primary = await cluster.primary()
-    backup = next(node for node in ("n1", "n2", "n3") if node != primary)
-    cluster.kill(backup)
+    follower = next(node for node in ("n1", "n2", "n3") if node != primary)
+    cluster.kill(follower)
     receipt = await db.put("k", "v")
     await receipt.quorum()
     with pytest.raises(ConsistencyNotMet) as failure:
         await receipt.all()
     assert failure.value.detail["met"] == "quorum"
-    cluster.restart(backup)
+    cluster.restart(follower)
 
     async def is_everywhere() -> bool:
         return await receipt.state() == "all"
@@ -134,7 +134,7 @@ async def test_a_committed_write_stays_committed_under_the_next_primary(cluster:
 
 
 async def seen_everywhere(db: bus_kv.Client, text: str = "v") -> None:
-    """Wait until every replica returns the text for key k. Backups learn of a commit slightly later."""
+    """Wait until every replica returns the text for key k. Followers learn of a commit slightly later."""
 
     async def is_seen() -> bool:
         entries = [await db.get("k", consistency="one") for _ in range(READS)]
@@ -215,13 +215,13 @@ async def test_a_paused_replica_does_not_block_reads(cluster: Cluster, db: bus_k
     await (await db.put("k", "v")).all()
     await seen_everywhere(db)
     primary = await cluster.primary()
-    backup = next(node for node in ("n1", "n2", "n3") if node != primary)
-    cluster.pause(backup)
+    follower = next(node for node in ("n1", "n2", "n3") if node != primary)
+    cluster.pause(follower)
     try:
         for _ in range(READS):
             assert (await db.get("k", consistency="one")).found
     finally:
-        cluster.resume(backup)
+        cluster.resume(follower)
 
 
 @pytest.mark.slow

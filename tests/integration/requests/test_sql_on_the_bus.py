@@ -30,7 +30,7 @@ HANGS_S = 60
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    """Two nodes, a primary and a backup. Either can run a query, and a busy machine does not make it fail."""
+    """Two nodes, a primary and a follower. Either can run a query, and a busy machine does not make it fail."""
     async with cluster_on(
         nats_url,
         tmp_path_factory.mktemp("sql"),

@@ -143,7 +143,7 @@ async def test_the_weight_passes_to_the_successor_of_a_frozen_or_stopped_primary
 
 
 @pytest.mark.slow
-async def test_backups_relay_requests_to_a_busy_primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_followers_relay_requests_to_a_busy_primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with monitored(tmp_path, monkeypatch) as cluster:
         await cluster.until_weighted("get.default.read", "get.>", 32)
         relayed = f"{ROOT}.node.{await cluster.primary()}.verb.*.>"

@@ -76,8 +76,8 @@ def a_learner_grants(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Follower, "acknowledge", as_a_member)
 
 
-def one_backup_suffices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The grant of one backup makes a lease in a group of any size."""
+def one_follower_suffices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The grant of one follower makes a lease in a group of any size."""
     begin = ReadLease.begin
 
     def with_one(self: ReadLease, group: Group) -> None:

@@ -39,17 +39,17 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
         change_ranges(self, change)
         give(self, change)
 
-    def as_backup(self: Store, entry: LogEntry) -> bool:
+    def as_follower(self: Store, entry: LogEntry) -> bool:
         if entry.records[0].kind == RANGES:
             self.flusher.hurry(partial(give, self, checked_change(entry.records[0].header)))
         return is_ready_for(self, entry)
 
     monkeypatch.setattr(Store, "change_ranges", as_primary)
-    monkeypatch.setattr(Store, "is_ready_for", as_backup)
+    monkeypatch.setattr(Store, "is_ready_for", as_follower)
 
 
 def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup logs a gain and treats a missing part as empty."""
+    """A follower logs a gain and treats a missing part as empty."""
 
     def is_ready_for(self: Store, entry: LogEntry) -> bool:
         if name := part_gained_by(entry):
@@ -61,7 +61,7 @@ def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def gain_with_one_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup gains without the part, and the coordinator waits only for the primary's part."""
+    """A follower gains without the part, and the coordinator waits only for the primary's part."""
     gain_without_the_part(monkeypatch)
     monkeypatch.setattr(cluster_view.HandOverProgress, "may_gain", cluster_view.HandOverProgress.part_for)
 

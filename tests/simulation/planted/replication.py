@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.process import Process
 
 
-def backup_acknowledges_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup acknowledges entries before they are durable."""
+def follower_acknowledges_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower acknowledges entries before they are durable."""
     on_append = Follower.on_append
 
     def hasty(self: Follower, message: AppendEntries) -> None:
@@ -146,7 +146,7 @@ def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def higher_epoch_without_a_promise(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup accepts entries of a higher epoch without promising it, so it still accepts the old epoch."""
+    """A follower accepts entries of a higher epoch without promising it, so it still accepts the old epoch."""
     on_append = Follower.on_append
 
     def lax(self: Follower, message: AppendEntries) -> None:
@@ -177,7 +177,7 @@ def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def commit_seq_beyond_the_match(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup adopts the primary's commit_seq even where its log does not match."""
+    """A follower adopts the primary's commit_seq even where its log does not match."""
     acknowledge = Follower.acknowledge
 
     def bold(self: Follower) -> bool:
@@ -190,7 +190,7 @@ def commit_seq_beyond_the_match(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ack_names_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup acknowledges its whole log, including the unmatched end."""
+    """A follower acknowledges its whole log, including the unmatched end."""
     acknowledge = Follower.acknowledge
 
     def generous(self: Follower) -> bool:

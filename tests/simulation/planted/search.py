@@ -17,7 +17,7 @@ FIRST = {
     "all_is_every_reachable_member": 16,
     "an_amnesic_seal_is_a_vote": 13,
     "any_single_member_is_sealed": 102,
-    "backups_ignore_refreshes": 50,
+    "followers_ignore_refreshes": 50,
     "buffer_across_a_gain": 23,
     "commits_are_not_drained": 41,
     "condition_ignored": 2,

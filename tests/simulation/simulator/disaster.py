@@ -82,7 +82,7 @@ class Disaster:
             call.code = call.version = call.found = call.read = call.state = call.deleted = None
 
     def _lose_nodes(self, survivor: str) -> None:
-        """Lose all nodes except one member with data per group, preferably a backup."""
+        """Lose all nodes except one member with data per group, preferably a follower."""
         cluster, spared = self._cluster, {survivor}
         for group in cluster.map().groups.values():
             # An attempt may still become active.
@@ -93,8 +93,8 @@ class Disaster:
                     if (replica := cluster.replica(member.node, group.id)) and replica.log.durable_seq
                 }
                 if logs and spared.isdisjoint(logs):
-                    backups = [node for node in logs if node != roles.primary]
-                    spared.add(self._random.choice(backups or [*logs]))
+                    followers = [node for node in logs if node != roles.primary]
+                    spared.add(self._random.choice(followers or [*logs]))
                 # A group that has only the spare keyspace may be abandoned.
                 if any(s.keyspace != spare.NAME for s in cluster.map().shards_of(group.id)):
                     self._survived += [LogEnd(group.id, *logs[n].tail.base) for n in logs if n in spared]

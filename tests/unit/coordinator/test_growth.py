@@ -67,7 +67,7 @@ def test_the_load_of_a_shard_outlasts_a_change_of_its_primary() -> None:
     loads = Loads(window_s=10)
     Primary(loads).serve(0, 60, 100)
     successor = Primary(loads, replace(GROUP, epoch=4, primary="n2"))
-    successor.count = 10**9  # reads that it served as a backup
+    successor.count = 10**9  # reads that it served as a follower
     successor.serve(60, 65, 300)
     assert successor.load() == pytest.approx(100)
     successor.serve(65, 75, 300)

@@ -97,7 +97,7 @@ def test_the_seal_quorum_is_seal_quorum(members: int, enough: int) -> None:
 
 @pytest.mark.parametrize(("survivor", "is_enough"), [(0, True), (1, False)])
 def test_without_a_majority_sealing_the_old_primary_is_enough(survivor: int, is_enough: bool) -> None:
-    """Every commit needed the primary's disk. A backup may lack writes that the two lost members had."""
+    """Every commit needed the primary's disk. A follower may lack writes that the two lost members had."""
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
     attempt = Attempt(group, 0, 0, is_primary_enough=True)
@@ -115,7 +115,7 @@ def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
 @pytest.mark.parametrize(
     ("sealed", "changes", "wait_ms"),
     [([1, 2], {}, 70), ([1, 2, 0], {}, 0), ([0, 1], {"attempts": ((6, "t6"),)}, 70), ([0, 1], {"recovered": 7}, 70)],
-    ids=["backups", "the old primary too", "the map may have lost an activation", "a forced recovery"],
+    ids=["followers", "the old primary too", "the map may have lost an activation", "a forced recovery"],
 )
 def test_open_waits_for_the_longest_rest_unless_the_last_primary_is_sealed(
     sealed: list[int], changes: dict[str, Any], wait_ms: int
@@ -322,7 +322,7 @@ def test_an_attempt_is_retried_without_a_member_that_needs_a_snapshot() -> None:
     assert after_the_wait(tried, map_of(tried, nodes=3), view) == Roles((MEMBERS[2],), "n3")
 
 
-def test_a_smaller_replication_factor_removes_a_backup() -> None:
+def test_a_smaller_replication_factor_removes_a_follower() -> None:
     group = group_of(factor=2)
     roles = next_roles(group, map_of(group), all_well(group))
     assert roles is not None

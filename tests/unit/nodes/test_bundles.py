@@ -39,13 +39,13 @@ def bundle(*transactions: list[dict[str, Any]]) -> Batch:
 
 
 def test_a_refused_transaction_does_not_affect_the_others_on_any_replica() -> None:
-    primary, backup = Alone(), Alone()
+    primary, follower = Alone(), Alone()
     refused = [put(A, b"2"), put(M, b"2"), put(Z, b"2", if_absent=True)]
     reply = primary.do(bundle([put(A, b"1"), put(Z, b"1")], refused, [put(Z, b"3")]))
     assert sorted(reply.failures) == [3, 4, 5, 6]
     assert [version[1] for version in reply.versions() if version] == [1, 2, 3]
-    backup.log.entries = [decode_entry(entry.encode()) for entry in primary.log.entries]
-    for copy in (primary, backup):
+    follower.log.entries = [decode_entry(entry.encode()) for entry in primary.log.entries]
+    for copy in (primary, follower):
         copy.commit()
         assert [*map(copy.get, (A, M, Z))] == [b"1", None, b"3"]
 

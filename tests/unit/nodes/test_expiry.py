@@ -147,7 +147,7 @@ def test_expired_records_do_not_return_when_log_time_is_set_back(alone: Alone) -
 
 
 def test_a_counter_has_at_most_the_largest_ttl_after_log_time_is_set_back(alone: Alone) -> None:
-    """Backups refuse an entry with a larger one."""
+    """Followers refuse an entry with a larger one."""
     alone.put(b"counter", b"1", ttls_ms={0: TTL_MS_MAX})
     alone.commit()
     alone.log.epoch, alone.log.clock_ms = 2, 5

@@ -139,15 +139,15 @@ def test_a_repeat_gets_the_first_result_from_memory_and_after_a_restart(primary:
     assert results(late) == [(b.CREATED, (2, 7), None), first[0], (b.CREATED, (2, 8), None)]
 
 
-def test_a_backup_knows_the_requests_of_a_column(primary: Primary) -> None:
-    backup = Primary(primary.state)
+def test_a_follower_knows_the_requests_of_a_column(primary: Primary) -> None:
+    follower = Primary(primary.state)
     first = results(primary.send(column(*WRITES)))
     entry = primary.log.entries[-1]
-    backup.log.entries.append(
+    follower.log.entries.append(
         structs.replace(entry, records=[replace(record, decoded=None) for record in entry.records])
     )
-    backup.commit()
-    assert_repeats(backup, first)
+    follower.commit()
+    assert_repeats(follower, first)
 
 
 @pytest.mark.parametrize("chunk_bytes", [1 << 20, slow(1)])

@@ -102,18 +102,18 @@ def test_a_slow_read_of_the_oplog_gives_no_value_that_was_purged_meanwhile() -> 
     assert not alone.store.purges.applied
 
 
-def test_a_backup_that_has_logged_a_purge_gives_no_earlier_value_to_a_watch() -> None:
-    """The primary acknowledges the purge before the backup learns of its commit."""
+def test_a_follower_that_has_logged_a_purge_gives_no_earlier_value_to_a_watch() -> None:
+    """The primary acknowledges the purge before the follower learns of its commit."""
     trio, replies = Trio(), list[Any]()
     trio.serve()
-    backup = trio.nodes["n2"].replica
-    start = backup.log.tail.base
-    backup.store.recent.keep(start, trio.now_ns)
+    follower = trio.nodes["n2"].replica
+    start = follower.log.tail.base
+    follower.store.recent.keep(start, trio.now_ns)
     read = Read("g1", (Segment(WHOLE[0], WHOLE[1], (*start, 0)),), (b"", None), False, 10, False, False)
 
     def told() -> Any:
-        backup.run_deferred()
-        backup.changes.read(read, replies.append)
+        follower.run_deferred()
+        follower.changes.read(read, replies.append)
         return [(c.op, c.value) for c in replies[-1].changes] if isinstance(replies[-1], KeyChanges) else replies[-1]
 
     trio.put("n1", PREFIX + b"k", b"secret")

@@ -118,7 +118,7 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule()
     def replay_everything(self) -> None:
-        """Start without a state. Like a backup that lags, the replica applies many entries before its first flush."""
+        """Start without a state. Like a follower that lags, the replica applies many entries before its first flush."""
         self.disk, self.log = state.Group(), [*self.untrimmed]
         self.restart()
 

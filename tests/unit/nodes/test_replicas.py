@@ -89,9 +89,9 @@ def test_writes_of_gateways_wait_for_the_entry_in_flight_and_share_the_next(trio
     assert trio.logs()["n2"] == [(1, 1), (1, 2), (1, 4)]
 
 
-def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> None:
-    backup = trio.nodes["n2"].replica
-    log, before = backup.log, backup.log.applied_seq
+def test_a_follower_applies_entries_together_or_when_it_is_used(trio: Trio) -> None:
+    follower = trio.nodes["n2"].replica
+    log, before = follower.log, follower.log.applied_seq
     for value in (b"1", b"2", b"3"):
         trio.put("n1", b"k", value)
         for message in trio.messages("n1"):
@@ -100,9 +100,9 @@ def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> Non
         log.take_rows()
         log.on_durable()
         trio.answer("n2")
-    backup.end_turn()
-    assert (log.applied_seq, log.commit_seq, backup.has_deferred) == (before, before + 2, False)
-    assert backup.next_deadline_ns() <= trio.now_ns + APPLY_NS
+    follower.end_turn()
+    assert (log.applied_seq, log.commit_seq, follower.has_deferred) == (before, before + 2, False)
+    assert follower.next_deadline_ns() <= trio.now_ns + APPLY_NS
     replicas = Replicas(Budget.of(Knobs()), {})
-    replicas.put(backup)
-    assert [*backup.store.table.hot.values()] == [(b"2", 1, before + 2, None)]
+    replicas.put(follower)
+    assert [*follower.store.table.hot.values()] == [(b"2", 1, before + 2, None)]

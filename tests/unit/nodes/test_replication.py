@@ -49,19 +49,19 @@ def test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three(trio: Trio) -
     assert trio["n1"].applied_seq == trio["n1"].last[1]
 
 
-def backups_alone_have(trio: Trio) -> list[Any]:
-    """Return the replies to a put that is durable on both backups but not on the primary."""
+def followers_alone_have(trio: Trio) -> list[Any]:
+    """Return the replies to a put that is durable on both followers but not on the primary."""
     replies = trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n2", "n3")
-    for backup in ("n2", "n3"):
-        trio.fsync(backup)
-        trio.answer(backup)
+    for follower in ("n2", "n3"):
+        trio.fsync(follower)
+        trio.answer(follower)
     return replies
 
 
 def test_nothing_is_committed_without_the_primary_s_own_disk(trio: Trio) -> None:
     """That disk then has every acknowledged write, and can continue alone if both others are lost."""
-    replies = backups_alone_have(trio)
+    replies = followers_alone_have(trio)
     assert replies == []
     trio.fsync("n1")
     assert len(replies) == 1
@@ -71,7 +71,7 @@ def test_a_primary_that_does_not_wait_for_its_disk_acknowledges_what_it_may_lose
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planted.commits_without_the_primary_s_disk(monkeypatch)
-    assert len(backups_alone_have(trio)) == 1
+    assert len(followers_alone_have(trio)) == 1
 
 
 def test_one_waits_for_the_local_disk_and_all_for_every_disk(trio: Trio) -> None:
@@ -81,11 +81,11 @@ def test_one_waits_for_the_local_disk_and_all_for_every_disk(trio: Trio) -> None
     assert one == []
     trio.fsync("n1")
     assert len(one) == 1
-    for backup in ("n2", "n3"):
+    for follower in ("n2", "n3"):
         assert all == []
-        trio.deliver(messages, backup)
-        trio.fsync(backup)
-        trio.answer(backup)
+        trio.deliver(messages, follower)
+        trio.fsync(follower)
+        trio.answer(follower)
     assert len(all) == 1
 
 
@@ -302,7 +302,7 @@ def test_an_acknowledgement_covers_only_the_matching_prefix(trio: Trio) -> None:
     assert trio["n3"].last == (1, 2)
 
 
-def test_a_backup_commits_only_the_matching_prefix(trio: Trio) -> None:
+def test_a_follower_commits_only_the_matching_prefix(trio: Trio) -> None:
     trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n3")
     trio.fsync("n3")
@@ -365,7 +365,7 @@ def test_a_gap_is_fetched(trio: Trio) -> None:
 # ---- R7: failover ----
 
 
-def test_a_sealed_backup_serves_reads_at_one_and_reports_their_age(trio: Trio) -> None:
+def test_a_sealed_follower_serves_reads_at_one_and_reports_their_age(trio: Trio) -> None:
     trio.put("n1", b"k", b"1")
     trio.settle()
     trio["n2"].promise(2, "t2")
@@ -490,12 +490,12 @@ def test_a_request_is_known_after_a_failover(trio: Trio) -> None:
 
 
 STORIES = [
-    (planted.backup_acknowledges_before_fsync, test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three),
+    (planted.follower_acknowledges_before_fsync, test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three),
     (planted.read_joins_a_round_in_flight, test_a_read_waits_for_a_round_that_begins_after_it),
     (planted.read_from_the_tail, test_a_read_shows_committed_values_only),
     (planted.read_without_a_round, test_a_former_primary_answers_no_read),
     (planted.ack_names_the_end_of_the_log, test_an_acknowledgement_covers_only_the_matching_prefix),
-    (planted.commit_seq_beyond_the_match, test_a_backup_commits_only_the_matching_prefix),
+    (planted.commit_seq_beyond_the_match, test_a_follower_commits_only_the_matching_prefix),
     (planted.older_epochs_are_counted, test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only),
     (planted.promise_forgotten_at_restart, test_a_promise_is_durable_before_anything_is_acknowledged_under_it),
     (planted.higher_epoch_without_a_promise, test_a_promise_is_durable_before_anything_is_acknowledged_under_it),
@@ -561,7 +561,7 @@ def test_an_acknowledgement_causes_work_only_if_it_releases_a_reply(trio: Trio) 
     assert len(replies) == 1
 
 
-def test_a_round_of_a_new_epoch_causes_work_on_a_backup(trio: Trio) -> None:
+def test_a_round_of_a_new_epoch_causes_work_on_a_follower(trio: Trio) -> None:
     """The promise has to be written, and the subscriptions updated."""
     trio.get("n1", b"k")
     trio.messages("n1")

@@ -1,4 +1,4 @@
-"""A node suspects primaries that send no keepalives, and backups that acknowledge none."""
+"""A node suspects primaries that send no keepalives, and followers that acknowledge none."""
 
 import json
 from dataclasses import replace
@@ -21,7 +21,7 @@ TIMEOUT_NS = 3 * Knobs().keepalive_idle_ms * MILLISECOND_NS
 
 
 def node_with(*groups: str) -> NodeMachine:
-    """Return n2 as a backup of these groups, just after a keepalive from n1."""
+    """Return n2 as a follower of these groups, just after a keepalive from n1."""
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects(), 1 << 20, b"secret"), Knobs())
     records = {id: a_group(id, nonce="t", members=MEMBERS) for id in groups}
     node.map = a_map(*records.values())
@@ -62,8 +62,8 @@ def test_a_former_primary_is_not_suspected() -> None:
     assert suspected(node, SECOND_NS + TIMEOUT_NS) == []
 
 
-def test_a_backup_that_acknowledges_nothing_is_suspected_by_its_primary() -> None:
-    """Clients do not notice a dead backup. Until it is replaced, another failure may stop the group."""
+def test_a_follower_that_acknowledges_nothing_is_suspected_by_its_primary() -> None:
+    """Clients do not notice a dead follower. Until it is replaced, another failure may stop the group."""
     node = node_with("g1")
     log = node.replicas.use("g1").log
     group = replace(log.group, primary="n2", epoch=2)

@@ -119,7 +119,7 @@ def test_the_dots_of_a_key_separate_tokens() -> None:
     assert Subjects().change("orders", b".a..b.") == "bkv.change.orders.%2Ea.%2Eb%2E"
 
 
-async def test_a_watch_polls_at_a_backup_unless_it_prefers_the_primary() -> None:
+async def test_a_watch_polls_at_a_follower_unless_it_prefers_the_primary() -> None:
     async def call(_verb: str, _fields: dict[str, Any], node: str = "") -> dict[str, Any]:
         asked.append(node)
         return {"cursor": "c", "changes": [], "current": True, "lag_ms": 0}

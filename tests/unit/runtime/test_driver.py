@@ -156,7 +156,7 @@ class Recording:
 
 
 async def test_entries_are_sent_before_the_local_append() -> None:
-    """Backups take longer, so they come first. A read of the log follows the append."""
+    """Followers take longer, so they come first. A read of the log follows the append."""
     both = Recording()
     driver = Driver(Writing(), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both))
     driver.wake()
