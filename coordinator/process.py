@@ -129,7 +129,7 @@ async def _replay_failovers(driver: Driver, bus: NatsBus, subjects: Subjects, ti
         for subject, body in kept[-REPLAYED_MAX:]:
             driver.offer(Received("failover", last_token(subject), body))
         return
-    log.warning("cannot read the history of takeovers: %s", reason)
+    log.warning("cannot read the history of failovers: %s", reason)
 
 
 async def _warn_of_one_replica(store: MapStore) -> None:

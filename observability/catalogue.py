@@ -116,7 +116,7 @@ FAILOVER_DURATION = Metric(
     "bus_kv.failover.duration",
     HISTOGRAM,
     "s",
-    "duration of the takeovers completed by this coordinator, by phase; `total` covers all phases",
+    "duration of the failovers completed by this coordinator, by phase; `total` covers all phases",
     ("bus_kv.phase",),
 )
 CLUSTER_OPERATIONS = Metric(

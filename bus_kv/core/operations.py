@@ -150,7 +150,7 @@ def _log_ends(ends: dict[str, tuple[int, int]]) -> str:
 def aftermath(timeline: Timeline) -> Iterator[str]:
     """Describe the writes that the failover may have lost."""
     if timeline.state != "completed":
-        yield "the takeover is not finished; see `bus-kv status`"
+        yield "the failover is not finished; see `bus-kv status`"
     if timeline.longest and timeline.unknown_from_seq:
         start = f"from seq {timeline.unknown_from_seq} of epoch {timeline.longest[0]}"
         if timeline.cause == FORCED:

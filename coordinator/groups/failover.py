@@ -89,7 +89,7 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return _retry(group, map, view)
     is_requested = group.id in view.requests.failovers
     if is_requested or _primary_is_lost(group, view) or _should_step_down(group, map, view):
-        return _take_over(group, map, view)
+        return _fail_over(group, map, view)
     if roles := _around_faulty_disks(group, map, view):
         return roles
     everyone = (*group.members, *group.learners)
@@ -126,7 +126,7 @@ def _primary_is_lost(group: Group, view: ClusterView) -> bool:
     return report.epoch > group.epoch or (same and report.status in ("restarted", "promised"))
 
 
-def _take_over(group: Group, map: ShardMap, view: ClusterView, among: Members = ()) -> Roles | None:
+def _fail_over(group: Group, map: ShardMap, view: ClusterView, among: Members = ()) -> Roles | None:
     """Keep the members that are up, and make the one with the newest reported log primary: one of `among`, if given.
 
     The reports may be stale. That is safe, because the new primary fetches the newest sealed log before it opens.
@@ -481,7 +481,7 @@ def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     if driven and primary in present and len(voters) >= group.quorum:
         return _around_faulty_disks(group, map, view)
     if group.served is not None:
-        return _take_over(group, map, view)
+        return _fail_over(group, map, view)
     roles = _initial_roles(group, map, view)
     # Another epoch with the same nodes would not help.
     return None if driven and roles == Roles(group.members, group.primary) else roles
@@ -548,7 +548,7 @@ def _around_faulty_disks(group: Group, map: ShardMap, view: ClusterView) -> Role
         candidates = tuple(m for m in sound if m.node == group.primary)
     if not candidates or not _can_be_sealed(group, sound, map, view):
         return None
-    roles = _take_over(group, map, view, candidates)
+    roles = _fail_over(group, map, view, candidates)
     if roles is None or is_held_up(roles.members, roles.primary):
         return None
     return roles if all(m in roles.members for m in group.members if view.is_up(m)) else None

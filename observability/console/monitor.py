@@ -40,7 +40,7 @@ SHOW_S = 2.0
 LINGER_S = 5.0
 COORDINATOR_S = 4.0
 """Each coordinator sends a heartbeat at least once a second."""
-COORDINATORS_MAX, TAKEOVERS_MAX = 16, 50
+COORDINATORS_MAX, FAILOVERS_MAX = 16, 50
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class Probed:
     """The whole intervals by which the node's clock is behind the console's."""
 
 
-class TakeoverShown(TypedDict):
+class FailoverShown(TypedDict):
     group: str
     epoch: int
     state: str
@@ -78,8 +78,8 @@ class ClusterMonitor:
         self.problem = ""
         """Why the three replies above are out of date, or empty."""
         self.nodes: dict[str, Probed] = {}
-        self.takeovers: dict[tuple[str, int], TakeoverShown] = {}
-        """(group, ended epoch) -> the takeover in words."""
+        self.failovers: dict[tuple[str, int], FailoverShown] = {}
+        """(group, ended epoch) -> the failover in words."""
         self.history, self.history_s = History(), SAMPLES_KEPT * SAMPLE_S
         self._backlog_turn = asyncio.Lock()
         """Backlogs are read one page at a time. All at once, they would delay every sign of life."""
@@ -87,7 +87,7 @@ class ClusterMonitor:
         self._wanted_until_s = 0.0
         self._wanted, self._current = asyncio.Event(), asyncio.Event()
         self._outdated, self._changed = asyncio.Event(), asyncio.Event()
-        self._lacks_takeovers = True
+        self._lacks_failovers = True
         self.coordinator_due_s = time.monotonic() + COORDINATOR_S
         """After this time without a heartbeat, no coordinator is running."""
         self.coordinators: dict[str, tuple[CoordinatorBeat, float]] = {}
@@ -187,7 +187,7 @@ class ClusterMonitor:
         self.show()
 
     async def _check_health(self) -> None:
-        if self.problem or (time.monotonic() < self._health_due_s and not self._lacks_takeovers):
+        if self.problem or (time.monotonic() < self._health_due_s and not self._lacks_failovers):
             return
         try:
             async with asyncio.timeout(REFRESH_TIMEOUT_S):
@@ -201,14 +201,14 @@ class ClusterMonitor:
                 if not before or before.reasons != health.reasons:
                     self._outdated.set()  # the cluster is still settling
                     self.show()
-            if self._lacks_takeovers:
+            if self._lacks_failovers:
                 try:
                     async with asyncio.timeout(1):
                         for timeline in (await self._db.admin("failovers", {}))["failovers"]:
                             self._on_timeline(shaped(timeline, Timeline))
                 except Forbidden:  # this user gets no events either, so their absence means nothing
                     self.coordinator_due_s = math.inf
-                self._lacks_takeovers = False
+                self._lacks_failovers = False
             if not health.reasons:
                 self._health_due_s = time.monotonic() + HEALTH_S
         except MalformedRequest:
@@ -314,14 +314,14 @@ class ClusterMonitor:
             if isinstance(event, Timeline):
                 self._on_timeline(event)
             else:  # the coordinator adds a truncation to a timeline
-                self._lacks_takeovers = True
+                self._lacks_failovers = True
 
     def on_reconnected(self) -> None:
-        self._lacks_takeovers, self.coordinator_due_s = True, time.monotonic() + COORDINATOR_S
+        self._lacks_failovers, self.coordinator_due_s = True, time.monotonic() + COORDINATOR_S
         self._outdated.set()
 
     def _on_timeline(self, timeline: Timeline) -> None:
-        """Store a takeover in the words of `bus-kv explain failover`."""
+        """Store a failover in the words of `bus-kv explain failover`."""
         id, state, old = (timeline.group, timeline.ended_epoch), timeline.state, timeline.old_primary
         titles = {
             "detecting": f"group {timeline.group}: its primary {old} is suspected",
@@ -329,9 +329,9 @@ class ClusterMonitor:
             "completed": headline(timeline),
         }
         if state == "normal":
-            self.takeovers.pop(id, None)
-        elif state == "completed" or id not in self.takeovers or self.takeovers[id]["state"] != "completed":
-            self.takeovers[id] = {
+            self.failovers.pop(id, None)
+        elif state == "completed" or id not in self.failovers or self.failovers[id]["state"] != "completed":
+            self.failovers[id] = {
                 "group": timeline.group,
                 "epoch": timeline.ended_epoch,
                 "state": state,
@@ -340,8 +340,8 @@ class ClusterMonitor:
                 "steps": steps(timeline),
                 "aftermath": [*aftermath(timeline)] if state == "completed" else [],
             }
-        if len(self.takeovers) > TAKEOVERS_MAX:
-            del self.takeovers[min(self.takeovers, key=lambda i: self.takeovers[i]["time_ms"])]
+        if len(self.failovers) > FAILOVERS_MAX:
+            del self.failovers[min(self.failovers, key=lambda i: self.failovers[i]["time_ms"])]
         self.show()
 
 

@@ -94,10 +94,10 @@ def _screen(monitor: ClusterMonitor, height: int, width: int) -> Iterator[Render
     for o in cluster["operations"][:shown]:
         left = _percent(o.progress) or ""
         yield _line(f"{o.id}: {o.phase} {left}")
-    for takeover in cluster["takeovers"][:1]:
-        if cluster["now_ms"] - takeover["time_ms"] < WINDOW_S * 1000:
-            yield _line(takeover["title"], "bold")
-            yield from [_line(f"{ms:>8,} ms  {text}") for ms, text in takeover["steps"]]
+    for failover in cluster["takeovers"][:1]:
+        if cluster["now_ms"] - failover["time_ms"] < WINDOW_S * 1000:
+            yield _line(failover["title"], "bold")
+            yield from [_line(f"{ms:>8,} ms  {text}") for ms, text in failover["steps"]]
             yield Text()
 
     yield _table(

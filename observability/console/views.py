@@ -15,7 +15,7 @@ from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, Publi
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.status import ClusterStats
 from bus_kv.tools.cli.output import picked
-from observability.console.monitor import COORDINATOR_S, ClusterMonitor, Probed, TakeoverShown
+from observability.console.monitor import COORDINATOR_S, ClusterMonitor, FailoverShown, Probed
 from observability.console.text import escaped
 
 Role = Literal["primary", "backup", "learner"]  # `top --json` calls a follower "backup"
@@ -75,7 +75,7 @@ class ClusterShown(TypedDict):
     """Each visible keyspace with its size and its limits."""
     operations: list[ClusterOperation]
     backlogs: int
-    takeovers: list[TakeoverShown]
+    takeovers: list[FailoverShown]  # the name in `top --json`
 
 
 def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
@@ -111,7 +111,7 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
     sizes = stats.keyspace_bytes(map) if stats else {}
     # A suspicion may end without an event, for example with its coordinator.
     epochs = {(group.id, group.epoch) for group in map.groups}
-    takeovers = [t for i, t in monitor.takeovers.items() if t["state"] != "detecting" or i in epochs]
+    failovers = [t for i, t in monitor.failovers.items() if t["state"] != "detecting" or i in epochs]
     return {
         "now_ms": round(time.time() * 1000),
         "root": monitor.root,
@@ -130,7 +130,7 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
         "limits": [{"name": n, "bytes": sizes.get(n), **limits_of(map.keyspaces[n])} for n in map.visible_keyspaces],
         "operations": [*operations_in(map, progress_in(reports.values()))],
         "backlogs": monitor.backlogs,
-        "takeovers": sorted(takeovers, key=lambda takeover: -takeover["time_ms"]),
+        "takeovers": sorted(failovers, key=lambda failover: -failover["time_ms"]),
     }
 
 

@@ -38,7 +38,7 @@ from tests.support.console import chromium, page_of
 PARTS = ("idle", "deaths", "writes", "samples")
 KEYS = [f"order/{i:05}" for i in range(10_000)]
 VALUE = "x" * 100
-PAGES = {"Data": (f"#data?keyspace=shop&prefix=order/&key={KEYS[0]}", "Version"), "Cluster": ("#cluster", "Takeovers")}
+PAGES = {"Data": (f"#data?keyspace=shop&prefix=order/&key={KEYS[0]}", "Version"), "Cluster": ("#cluster", "Failovers")}
 """Name -> the address, and a text that shows that the page has loaded. Load sends the same requests as Cluster."""
 IDLE_S = 60
 """Each node trims its oplog once a minute, which costs more than the page. So each round must include that once."""

@@ -103,7 +103,7 @@ async def main(folder: Path, keep_s: float) -> None:
                 cluster.kill(killed)
                 await work(db, LOAD_S)
                 recording = await replies(db, killed)
-                assert recording["failovers"]["failovers"], "no takeover was recorded: run it again"
+                assert recording["failovers"]["failovers"], "no failover was recorded: run it again"
                 encoded = cbor2.dumps(recording, canonical=True)
                 RECORDING.write_bytes(gzip.compress(encoded, mtime=0))
                 print(f"{RECORDING.name} has {RECORDING.stat().st_size:,} bytes", flush=True)

@@ -134,7 +134,7 @@ class Leased(Stage):
             if while_reading and step % 10 == 0:
                 self.ask(GET)
             self.rest(10)
-        pytest.fail("no takeover")
+        pytest.fail("no failover")
 
     def assert_leased(self) -> None:
         """Check that the old primary, which is cut off, still has a lease. Otherwise a story would show nothing."""

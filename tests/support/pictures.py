@@ -124,7 +124,7 @@ async def main() -> None:
             await expect(page.locator(".verdict .badge")).to_have_text("healthy")
             await asyncio.sleep(3)  # the use of CPU needs several readings
             await cluster.kill((await db.map()).groups[0].primary)
-            await expect(page.locator(".takeover").first).to_contain_text("serves; members")
+            await expect(page.locator(".failover").first).to_contain_text("serves; members")
             await asyncio.sleep(1.5)  # a spare node starts to copy the data
             await expect(page.locator(".verdict .badge")).to_have_text("degraded")
             assert len(cluster.obituaries()) == 1, cluster.obituaries()

@@ -10,7 +10,7 @@ from bus_kv.protocol.codec import Count, Id, Position, Text, decode_body, encode
 SpanMs = Annotated[int, Meta(gt=0, lt=10**13)]
 """A time in milliseconds that a trace span can represent."""
 EventKind = Literal["copy", "drain", "merge", "move", "shards", "split"]
-OperationKind = EventKind | Literal["takeover"]
+OperationKind = EventKind | Literal["takeover"]  # the wire name of a failover
 OperationState = Literal["under_way", "done", "cancelled", "given_up"]
 TimelineState = Literal["detecting", "normal", "recovering", "completed"]
 TimelineStep = Literal["detecting", "recovering", "sealed", "opened", "completed"]

@@ -106,7 +106,7 @@ async def explain_failover(
     if call.out.as_json:
         return
     if not reply["failovers"]:
-        call.out.line(f"no takeover of {shard or 'any group'} is known")
+        call.out.line(f"no failover of {shard or 'any group'} is known")
         return
     timeline = shaped(reply["failovers"][0], Timeline)
     began = datetime.fromtimestamp(began_ms(timeline) / 1000, UTC)

@@ -1,4 +1,4 @@
-// The page Cluster: nodes, coordinators, NATS servers, shards, the last backup, operations, takeovers.
+// The page Cluster: nodes, coordinators, NATS servers, shards, the last backup, operations, failovers.
 import { badge, html, link, panel, table } from "./ui.js";
 import { bytes, count, duration, percent, plural, rate, time } from "./ui.js";
 
@@ -47,7 +47,7 @@ export function render({ cluster, shards = [] }, parameters) {
       </div>
       <div class="stack">
         ${panel("Problems and work under way", html`<div class="short scroll" tabindex="0"><ul class="list">${problems}</ul>${underWay({ ...cluster, backup }, !problems.length)}</div>`)}
-        ${panel("Takeovers", html`<div class="tall scroll" tabindex="0" role="log" aria-label="Takeovers">${takeovers(cluster)}</div>`)}
+        ${panel("Failovers", html`<div class="tall scroll" tabindex="0" role="log" aria-label="Failovers">${failovers(cluster)}</div>`)}
       </div>
     </div>`;
 }
@@ -90,7 +90,7 @@ function nodeColumn(node, groups, isMany) {
     const more = group.held.length - chips.length;
     const detail = isPrimary ? plural(group.held.length, "shard") : `lag ${count(lag) ?? "–"}`;
     return html`<li class="${role}">
-      <div><a href="${link("cluster", { find: id })}">${id}</a> <span class="role">${role}</span>
+      <div><a href="${link("cluster", { find: id })}">${id}</a> <span class="role">${role === "backup" ? "follower" : role}</span>
         <span class="n">${isPrimary && group.state !== "active" ? badge("bad", group.state) : detail}</span></div>
       ${
         !isMany &&
@@ -234,11 +234,11 @@ export function underWay({ operations, backup }, saysNone = true) {
   return html`<ul class="list">${items}</ul>${saysNone && !items.length && html`<p class="empty">None</p>`}`;
 }
 
-function takeovers({ takeovers }) {
-  if (!takeovers.length)
-    return html`<p class="empty">None so far. If a primary fails, its takeover plays here.</p>`;
-  return takeovers.map((t, i) => html`
-    <details class="takeover" data-key="${t.group} ${t.epoch}" ${i === 0 && html`open`}>
+function failovers({ takeovers: recent }) {
+  if (!recent.length)
+    return html`<p class="empty">None so far. If a primary fails, its failover plays here.</p>`;
+  return recent.map((t, i) => html`
+    <details class="failover" data-key="${t.group} ${t.epoch}" ${i === 0 && html`open`}>
       <summary><b>${t.title}</b><span>${badge(t.state === "completed" ? "good" : "warn", t.state)}
         <span class="dim">${time(t.time_ms)}</span></span></summary>
       <ol>${t.steps.map(([ms, text]) => html`<li><span class="n dim">${count(ms)} ms</span><span>${text}</span></li>`)}</ol>

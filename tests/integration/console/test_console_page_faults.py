@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 shared = pytest_asyncio.fixture(scope="module", loop_scope="module")
 
-TAKEOVER_LINES = """takeover => [...takeover.querySelectorAll("li, p")].map(
+FAILOVER_LINES = """failover => [...failover.querySelectorAll("li, p")].map(
   (line) => [...line.childNodes].map((part) => part.textContent).join("  "))"""
 
 
@@ -97,7 +97,7 @@ async def until_has(cluster: Cluster, kind: str, id: str, **fields: Any) -> None
 # ---- faults ----
 
 
-async def test_a_killed_primary_and_its_takeover_appear_in_the_words_of_explain_failover(
+async def test_a_killed_primary_and_its_failover_appear_in_the_words_of_explain_failover(
     browser: Browser, nats_url: str, tmp_path: Path
 ):
     async with (
@@ -114,16 +114,16 @@ async def test_a_killed_primary_and_its_takeover_appear_in_the_words_of_explain_
         await expect(node.locator(".title .badge")).to_have_text("down")
         await expect(node.locator(".primary")).to_have_count(0)
         await expect(page.locator(".verdict .badge")).to_have_text("degraded")
-        takeovers = page.locator(".takeover")
-        await expect(takeovers.filter(has_text=f"took over from {old}").first).to_be_visible()
+        failovers = page.locator(".failover")
+        await expect(failovers.filter(has_text=f"took over from {old}").first).to_be_visible()
 
         async def has_the_same_words() -> bool:
             _, *lines = (await cluster.command("explain", "failover")).text.splitlines() or [""]
-            shown = await takeovers.first.evaluate(TAKEOVER_LINES)
+            shown = await failovers.first.evaluate(FAILOVER_LINES)
             return len(lines) >= 4 and shown == [line.strip() for line in lines]
 
         await until(has_the_same_words)
-        await expect(takeovers.first.locator("li").last).to_be_visible()
+        await expect(failovers.first.locator("li").last).to_be_visible()
 
 
 async def test_without_a_coordinator_the_page_says_why_a_dead_primary_stays(

@@ -449,7 +449,7 @@ async def test_a_forged_failover_event_is_shown_as_text(page: Page, cluster: Clu
     for forged in (*malformed, event):
         subject = f"{cluster.root}.event.failover.g1"
         await cluster.bus.client.publish(subject, json.dumps(forged).encode())
-    await expect(page.locator(".takeover", has_text=f"group {MARKUP}")).to_contain_text(f"Chose n2: {MARKUP}")
+    await expect(page.locator(".failover", has_text=f"group {MARKUP}")).to_contain_text(f"Chose n2: {MARKUP}")
 
 
 async def test_hostile_cells_and_column_names_are_text_in_the_table_and_the_plot(page: Page):

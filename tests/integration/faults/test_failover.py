@@ -152,7 +152,7 @@ async def test_followers_detect_the_death_of_an_idle_primary(cluster: Cluster) -
 @pytest.mark.slow
 async def test_explain_describes_a_failover_after_coordinator_changes(cluster: Cluster) -> None:
     nothing = await cluster.command("explain", "failover")
-    assert (nothing.code, "no takeover of any group is known" in nothing.text) == (0, True)
+    assert (nothing.code, "no failover of any group is known" in nothing.text) == (0, True)
     cluster.start_coordinator("c2")
     await cluster.until_standby()
     events = Events()

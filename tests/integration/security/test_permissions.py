@@ -65,7 +65,7 @@ async def test_every_role_can_do_its_work(cluster: Cluster) -> None:
         await operator.admin("transfer", {"shard": "s1", "to": "n3" if before != "n3" else "n2"})
         await db.put("k008", "after a transfer")
         cluster.kill(await cluster.primary())
-        await db.put("k009", "after a takeover")
+        await db.put("k009", "after a failover")
         assert (await db.get("k008")).text == "after a transfer"
         async with connected(cluster, "analyst") as analyst:
             await analyst.sql("FROM failovers")  # the node reads them from JetStream

@@ -58,16 +58,16 @@ def successor(map: ShardMap, view: ClusterView) -> str:
     return roles.primary
 
 
-# ---- takeovers ----
+# ---- failovers ----
 
 
-def test_a_takeover_prefers_the_best_zone_to_a_slightly_newer_log() -> None:
+def test_a_failover_prefers_the_best_zone_to_a_slightly_newer_log() -> None:
     map = three("123")
     assert successor(map, reporting(map, n2=END - 10)) == "n2"
     assert successor(three("123", zones=""), reporting(map, n2=END - 10)) == "n3"
 
 
-def test_a_takeover_passes_over_a_member_that_is_far_behind_or_flaps() -> None:
+def test_a_failover_passes_over_a_member_that_is_far_behind_or_flaps() -> None:
     map = three("123")
     assert successor(map, reporting(map, n2=10)) == "n3"
     assert successor(map, replace(reporting(map), is_flapping="n2".__eq__)) == "n3"
