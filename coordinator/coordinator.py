@@ -39,7 +39,7 @@ from coordinator.groups.roles import new_epochs, with_write_quorums
 from coordinator.groups.witness import Witness
 from coordinator.lease import Lease
 from coordinator.placement import Placement
-from coordinator.shards.hand_over import HandOverDriver, with_finished_hand_overs, with_shard_moves
+from coordinator.shards.handoff import HandoffDriver, with_finished_handoffs, with_shard_moves
 from coordinator.shards.layout import first_layout
 from coordinator.shards.ranges import RangeOrders, with_confirmed_ranges, without_unused
 from coordinator.shards.staging import with_reveal_steps
@@ -75,7 +75,7 @@ class CoordinatorMachine:
         self._failovers = Failovers(context)
         self._witness = Witness(context)
         self._range_orders = RangeOrders(context)
-        self._hand_overs = HandOverDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
+        self._handoffs = HandoffDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
         self._admin = Admin(view, context.query, context.ask_store, self.operations, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
@@ -394,7 +394,7 @@ class CoordinatorMachine:
 
     def _send_orders(self) -> None:
         """Order primaries to lose and gain ranges, until the map records that they have."""
-        due_ns = min(self._hand_overs.drive(self.map), self._range_orders.drive(self.map))
+        due_ns = min(self._handoffs.drive(self.map), self._range_orders.drive(self.map))
         if due_ns < NEVER_NS:
             self._context.timers.start("orders", due_ns, self._send_orders)
 
@@ -444,7 +444,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
     map = with_log_ranges(map, view)
     # Completions come last, so that an operator's change cannot undo one within the same version.
     map = with_confirmed_ranges(map, view)
-    map = with_finished_hand_overs(map, view)
+    map = with_finished_handoffs(map, view)
     map = without_unused(map, view)
     map = with_autoscaling(map, view)
     if map is old:

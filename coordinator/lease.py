@@ -88,7 +88,7 @@ class Lease:
             self.active = False
             self._store(self._context.next_correlation(), holder="")
 
-    def hand_over(self, successor: str, on_released: Callable[[], None]) -> None:
+    def release_to(self, successor: str, on_released: Callable[[], None]) -> None:
         """Release the lease for one standby. If that does not take it within `lease_s`, any coordinator may."""
         assert self.active
         assert not self.pending, "the revision is known"

@@ -72,7 +72,7 @@ class Placement:
         elif is_coordinator_due and view.requests == OperatorRequests():
             self._coordinator.on_tried(now_ns)
             context.add_effect(Note(f"handing the lease to coordinator {standby}, away from the primaries"))
-            self._lease.hand_over(standby, lambda: self._coordinators.beat(successor=standby))
+            self._lease.release_to(standby, lambda: self._coordinators.beat(successor=standby))
 
     def _on_stepped_down(self, stored: Stored) -> None:
         view, self._is_moving_stream = self._context.view, False

@@ -17,7 +17,7 @@ from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.amnesia import Amnesia
 from bus_kv.protocol.codec import Count, Text
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
-from bus_kv.protocol.ranges import HandOver, Ranges
+from bus_kv.protocol.ranges import Handoff, Ranges
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import Group, GroupState, Member, Shard, ShardMap, are_different_clusters, settings_of
 
@@ -146,18 +146,18 @@ class Average:
 
 
 @dataclass(slots=True)
-class HandOverProgress:
-    """The replies that the coordinator has received about one hand-over."""
+class HandoffProgress:
+    """The replies that the coordinator has received about one handoff."""
 
-    ordered: HandOver
-    """The hand-over as recorded in the map, without an epoch."""
-    loss: HandOver | None = None
-    """The hand-over as committed in the giver's log."""
+    ordered: Handoff
+    """The handoff as recorded in the map, without an epoch."""
+    loss: Handoff | None = None
+    """The handoff as committed in the giver's log."""
     lost_ns: int = 0
     """When the coordinator learned of the loss."""
     waited_ns: int = 0
     """Time since `lost_ns`."""
-    parts: dict[Member, HandOver | None] = field(default_factory=dict)
+    parts: dict[Member, Handoff | None] = field(default_factory=dict)
     """Disk -> the part that it holds or has gained. None: it reported no part after the part was overdue."""
     has_giver_replied: bool = False
     is_gained: bool = False
@@ -170,15 +170,15 @@ class HandOverProgress:
     def is_long_overdue(self) -> bool:
         return self.waited_ns >= 3 * OVERDUE_NS
 
-    def is_about(self, handed: HandOver) -> bool:
+    def is_about(self, handed: Handoff) -> bool:
         return handed._replace(epoch=0) == self.ordered
 
-    def note_loss(self, handed: HandOver, now_ns: int) -> None:
+    def note_loss(self, handed: Handoff, now_ns: int) -> None:
         if self.loss is None:
             self.lost_ns = now_ns
         self.loss = handed
 
-    def part_for(self, taker: Group) -> HandOver | None:
+    def part_for(self, taker: Group) -> Handoff | None:
         """Return the part on the taker's primary. Parts can differ if a recovered giver has repeated its loss."""
         primary = taker.member(taker.primary)
         return self.parts.get(primary) if primary else None
@@ -206,8 +206,8 @@ def is_epoch_above(taker: Group, epoch: int) -> bool:
     return taker.epoch > epoch
 
 
-def hand_over_key(shard: Shard, map: ShardMap) -> tuple[Any, ...]:
-    """Identify a hand-over. The key changes when a log or the map is replaced, which discards the progress."""
+def handoff_key(shard: Shard, map: ShardMap) -> tuple[Any, ...]:
+    """Identify a handoff. The key changes when a log or the map is replaced, which discards the progress."""
     giver, taker = map.groups[shard.group], map.groups[shard.taker]
     logs = [(group.id, group.created, group.recovered) for group in (giver, taker)]
     return shard.number, shard.since, map.lost_epochs, *logs
@@ -221,8 +221,8 @@ class Confirmed(NamedTuple):
     version: int
     """The map version of the order."""
     ranges: Ranges
-    handed: HandOver
-    """The last hand-over in the log."""
+    handed: Handoff
+    """The last handoff in the log."""
 
 
 @dataclass(slots=True)
@@ -347,8 +347,8 @@ class Work:
 
     confirmed: dict[str, Confirmed] = field(default_factory=dict)
     """Group -> its last confirmation."""
-    hand_overs: dict[tuple[Any, ...], HandOverProgress] = field(default_factory=dict)
-    """The hand-overs that this coordinator is driving, by `hand_over_key`."""
+    handoffs: dict[tuple[Any, ...], HandoffProgress] = field(default_factory=dict)
+    """The handoffs that this coordinator is driving, by `handoff_key`."""
     delays: Delays = field(default_factory=Delays)
     cores: Average = field(default_factory=Average)
     """The CPU use of the serving threads of all nodes, while autoscaling is on."""
@@ -361,9 +361,9 @@ class Work:
     is_forecast: bool = False
     """Whether the planners run on a model, whose members have no reports and count as caught up."""
 
-    def hand_over(self, group: str, map: ShardMap) -> HandOverProgress | None:
-        """Return the progress of the hand-over in which a group is the giver or the taker."""
-        return self.hand_overs.get(hand_over_key(map.moving[group][0], map)) if group in map.moving else None
+    def handoff(self, group: str, map: ShardMap) -> HandoffProgress | None:
+        """Return the progress of the handoff in which a group is the giver or the taker."""
+        return self.handoffs.get(handoff_key(map.moving[group][0], map)) if group in map.moving else None
 
 
 @dataclass(slots=True)

@@ -124,7 +124,7 @@ class Context:
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas(Budget.of(knobs), self.peers)
         self.parts: dict[str, Mark] = {}
-        """The parts of hand-overs on this node's disk, by name."""
+        """The parts of handoffs on this node's disk, by name."""
         self.dropped = Dropped()
         self.endpoints: defaultdict[str, Endpoint] = defaultdict(Endpoint)
         self.operations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)

@@ -33,7 +33,7 @@ from nodes.context import Context
 from nodes.groups.changes import Feeds
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Failover
-from nodes.groups.hand_over import HandOvers
+from nodes.groups.handoff import Handoffs
 from nodes.groups.snapshot import Snapshots
 from nodes.groups.transport import Transport
 from nodes.kv.index import Index
@@ -52,7 +52,7 @@ class Dispatcher:
     transport: Transport
     failover: Failover
     snapshots: Snapshots
-    hand_overs: HandOvers
+    handoffs: Handoffs
     sql: SqlGateway
     feeds: Feeds
     pauses: Pauses
@@ -93,9 +93,9 @@ class Dispatcher:
             case FetchPiece():
                 reply(self.transport.piece(request))
             case ChangeRanges():
-                self.hand_overs.on_order(request, reply)
+                self.handoffs.on_order(request, reply)
             case AwaitPart():
-                self.hand_overs.on_part_request(request, reply)
+                self.handoffs.on_part_request(request, reply)
             case CountKeys():
                 self._on_count(request, reply)
             case FindMiddle():

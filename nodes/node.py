@@ -44,7 +44,7 @@ from nodes.gateway.weights import Weights
 from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Failover
-from nodes.groups.hand_over import HandOvers
+from nodes.groups.handoff import Handoffs
 from nodes.groups.limits import Limits
 from nodes.groups.membership import Membership
 from nodes.groups.requests import Requests
@@ -103,7 +103,7 @@ class NodeMachine(Context):
         self.gateway.start_alone = self._on_verb
         self._uploads = Uploads(self)
         self._unroutable = Unroutable(self, self._map_reader)
-        self._hand_overs = HandOvers(self)
+        self._handoffs = Handoffs(self)
         self._watches = Watches(self, self.requests)
         self.limits = Limits(self, self.beat)
         pauses = Pauses(self)
@@ -112,7 +112,7 @@ class NodeMachine(Context):
             transport=self.transport,
             failover=self.failover,
             snapshots=self.membership.snapshots,
-            hand_overs=self._hand_overs,
+            handoffs=self._handoffs,
             sql=self.sql,
             feeds=self._watches.feeds,
             pauses=pauses,
@@ -135,7 +135,7 @@ class NodeMachine(Context):
             self._uploads,
             self._unroutable,
             self._subscriptions,
-            self._hand_overs,
+            self._handoffs,
             self._watches,
             self.sql.source,
             self.sql.results,
@@ -247,8 +247,8 @@ class NodeMachine(Context):
             append = self._replicate()
         if self._subscriptions.shards is not self.map.shards:
             self._subscriptions.follow_map()
-        if self.parts or self._hand_overs.part_requests:
-            self._hand_overs.end_turn()
+        if self.parts or self._handoffs.part_requests:
+            self._handoffs.end_turn()
         if self.requests.replies:
             self._effects += self.requests.take_replies()
         if self.transport.notices:
@@ -490,7 +490,7 @@ class NodeMachine(Context):
         self._adopt(map)
         self._presence.on_stored(map)
         self.membership.on_stored(map)
-        self._hand_overs.on_stored(map)
+        self._handoffs.on_stored(map)
         self._map_reader.on_answer(stored.correlation, stored.failure, map.map_version)
 
     def _on_delta(self, change: MapDelta) -> None:
@@ -517,7 +517,7 @@ class NodeMachine(Context):
             self.failover.take_roles(groups.values())
             self._presence.on_map(map)
             self.membership.on_map(map)
-            self._hand_overs.on_map(old, map)
+            self._handoffs.on_map(old, map)
             self.weights.on_map()
         self._resize()
         self.limits.update()

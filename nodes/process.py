@@ -36,7 +36,7 @@ from bus_kv.runtime.process import (
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
-from nodes.groups.hand_over import lacks_part
+from nodes.groups.handoff import lacks_part
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
 from nodes.node import NodeMachine

@@ -457,7 +457,7 @@ class Replica:
             request.respond(delete_prefix_result(query, reply, may_be_gained))
 
         deletion = Request(batch, batch.encode(), request.epoch, request.deadline_ns, on_deleted)
-        deletion.trace, deletion.last_hand_over = request.trace, request.last_hand_over
+        deletion.trace, deletion.last_handoff = request.trace, request.last_handoff
         self.submit(deletion)
 
     # ---- ranges ----
@@ -519,7 +519,7 @@ def delete_prefix_result(
 ) -> DeletedPage | BusKVError:
     """Return the number of deleted keys, the last version, and where to continue.
 
-    `may_be_gained` means that the scan found keys that a hand-over may have brought. If the first execution found none,
+    `may_be_gained` means that the scan found keys that a handoff may have brought. If the first execution found none,
     they are reported as `skipped` and stay, because this may be a late duplicate of the request.
     """
     if isinstance(reply, BusKVError):
@@ -528,7 +528,7 @@ def delete_prefix_result(
         return from_body(next(iter(reply.failures.values())))
     versions = [version for version in reply.versions() if version is not None]
     # A batch with keys ends the request, even if they were all deleted meanwhile. Otherwise two groups would have
-    # such a batch, and after a hand-over a repeat could not tell which of them had ended it.
+    # such a batch, and after a handoff a repeat could not tell which of them had ended it.
     has_keys, deleted = len(reply.outcomes) > 1, reply.outcomes.count(b.DELETED)
     has_more = has_keys and (reply.outcomes[-1] == b.MISSING or not deleted)
     version = [*versions[-1]] if versions else None

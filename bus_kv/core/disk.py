@@ -15,7 +15,7 @@ from msgspec import Struct
 from bus_kv.protocol.amnesia import AmnesiaByGroup
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.messages.snapshot import ChunkCursor
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges
 from bus_kv.protocol.sql import Parameters, Scan
 
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ class Origin(NamedTuple):
     start: bytes
     end: bytes
     created: int
-    """The map version that ordered the creation of the range. It stays the same across hand-overs."""
+    """The map version that ordered the creation of the range. It stays the same across handoffs."""
     left: tuple[int, int]
     arrived: tuple[int, int]
     """The positions of the giver's loss, (0, 0) for a new range, and of the gain. No write lies between them."""
@@ -236,12 +236,12 @@ class Mark:
     held: bytes = b""
     """The encoded holds and decisions of transactions (protocol/transactions.py)."""
     set_back: tuple[Ended, ...] = ()
-    """The points at which a new epoch or a hand-over set log time back. Each is kept until log time catches up."""
-    handed: HandOver = NO_HAND_OVER
-    """The last hand-over in the log, as giver or as taker."""
+    """The points at which a new epoch or a handoff set log time back. Each is kept until log time catches up."""
+    handed: Handoff = NO_HANDOFF
+    """The last handoff in the log, as giver or as taker."""
     inherited: tuple[Inherited, ...] = ()
     origins: tuple[Origin, ...] = ()
-    """Ascending. They cover `ranges`, and the ranges of a hand-over that the last change of ranges gave away."""
+    """Ascending. They cover `ranges`, and the ranges of a handoff that the last change of ranges gave away."""
     whole_seq: int = 0
     """A state from a snapshot may lack rows until its mark reaches this seq. 0 if the state is complete."""
     purged: tuple[int, int] = (0, 0)
@@ -257,7 +257,7 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
         "lineage": tuple(map(tuple, fields["lineage"])),
         "ranges": Ranges(fields["ranges"]),
         "set_back": tuple([Ended(e, ms, Ranges(own)) for e, ms, own in fields["set_back"]]),
-        "handed": HandOver(number, giver, taker, Ranges(bounds), epoch),
+        "handed": Handoff(number, giver, taker, Ranges(bounds), epoch),
         "inherited": tuple(map(Inherited._make, fields["inherited"])),
         "origins": tuple([Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]),
         "purged": tuple(fields.get("purged", (0, 0))),
@@ -293,7 +293,7 @@ class Flushed(NamedTuple):
 class Flush(DiskQuery[Flushed]):
     """Write a group's committed operations and its new mark in one transaction. It is retried until it succeeds.
 
-    A range that is gained without a hand-over starts empty.
+    A range that is gained without a handoff starts empty.
     """
 
     group: str
@@ -309,14 +309,14 @@ class Flush(DiskQuery[Flushed]):
     gives: bool = False
     """The lost rows and all request ids of the group become the part `mark.handed.part`.
 
-    The part's mark is `mark` with the ranges, keys and bytes of the hand-over, and without holds. `SnapshotRead`,
+    The part's mark is `mark` with the ranges, keys and bytes of the handoff, and without holds. `SnapshotRead`,
     `Load` and `Drop` accept the name of a part as `group`.
     """
     takes: bool = False
     """The group absorbs the records, history and request ids of the part `mark.handed.part`, and the state adds its
     keys and bytes to the mark."""
     is_urgent: bool = False
-    """A hand-over waits for this flush, so checkpoints and retention are postponed."""
+    """A handoff waits for this flush, so checkpoints and retention are postponed."""
     recount: bool = False
     """The state recounts the keys and bytes of the mark."""
     size: int = 0

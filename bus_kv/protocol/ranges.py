@@ -116,8 +116,8 @@ NO_TOKENS = Ranges()
 ALL_TOKENS = Ranges([NO_KEYSPACE, b"\xff" * PREFIX_BYTES])
 
 
-class HandOver(NamedTuple):
-    """The transfer of token ranges and their data between two groups. A group has one hand-over at a time, so the
+class Handoff(NamedTuple):
+    """The transfer of token ranges and their data between two groups. A group has one handoff at a time, so the
     numbers ascend in its log."""
 
     number: Count
@@ -133,7 +133,7 @@ class HandOver(NamedTuple):
         return f"{self.number}/{self.epoch}"
 
 
-NO_HAND_OVER = HandOver(0, "", "", NO_TOKENS, 0)
+NO_HANDOFF = Handoff(0, "", "", NO_TOKENS, 0)
 
 
 class RangesChange(NamedTuple):
@@ -142,17 +142,17 @@ class RangesChange(NamedTuple):
     version: Count
     lose: Ranges
     gain: Ranges
-    hand_over: HandOver
-    """The hand-over that the loss or gain belongs to. Without one, lost ranges are deleted and gained ranges start
+    handoff: Handoff
+    """The handoff that the loss or gain belongs to. Without one, lost ranges are deleted and gained ranges start
     empty."""
 
 
 def checked_change(fields: object) -> RangesChange:
     """Convert the wire form of a RangesChange. Raises MalformedRequest."""
     change = shaped(fields, RangesChange)
-    handed = change.hand_over
+    handed = change.handoff
     if handed.number and not (handed.ranges and {change.lose, change.gain} == {handed.ranges, ()}):
-        raise MalformedRequest("a hand-over must either lose or gain exactly its ranges")
+        raise MalformedRequest("a handoff must either lose or gain exactly its ranges")
     if change.lose & change.gain:
         raise MalformedRequest("a range is lost and gained at once")
     return change

@@ -178,9 +178,9 @@ class Shard:
     taker: Text = ""
     """The receiving group, while the shard is MOVING."""
     number: Count = 0
-    """Number of the current hand-over. Shards that move together share it."""
+    """Number of the current handoff. Shards that move together share it."""
     to: Text = ""
-    """The target group. Reaching it may take two hand-overs."""
+    """The target group. Reaching it may take two handoffs."""
     is_auto: bool = False
     """Whether an automatic split created the lower bound, so that an automatic merge may remove it."""
 
@@ -376,7 +376,7 @@ class ShardMap:
 
     @property
     def moving(self) -> dict[str, list[Shard]]:
-        """Giver or taker -> the shards of its hand-over."""
+        """Giver or taker -> the shards of its handoff."""
         return self._index.moving
 
     @property
@@ -432,7 +432,7 @@ class ShardMap:
         return self._index.by_group.get(group, [])
 
     def handed(self, group: str) -> int:
-        """Return the number up to which this map reflects the group's hand-overs. A log with a later hand-over owns
+        """Return the number up to which this map reflects the group's handoffs. A log with a later handoff owns
         different keys than the map says."""
         numbers = [s.number for s in self.changing if s.number and group in (s.group, s.taker)]
         return min(numbers) - 1 if numbers else self.last_epoch

@@ -22,7 +22,7 @@ LATE_NS_MIN = 5 * MILLISECOND_NS
 """A reply is late when it takes longer than this and twice the lane's average."""
 BACKOFF_NS = 30 * MILLISECOND_NS
 SHORT_BACKOFF_NS = 4 * MILLISECOND_NS
-"""About as long as a transaction holds a key. A hand-over takes a few times as long."""
+"""About as long as a transaction holds a key. A handoff takes a few times as long."""
 
 
 class Deadline(int):
@@ -528,7 +528,7 @@ class PendingBatch(Retried):
             if shard is None:
                 pieces.setdefault((None, keyspace), []).append(i)
             elif shard.state is ShardState.MOVING:
-                # The map does not show the progress of a hand-over, so alternate between giver and taker.
+                # The map does not show the progress of a handoff, so alternate between giver and taker.
                 group = shard.taker if self.attempts % 2 and not batch.atomic else shard.group
                 pieces.setdefault((group, shard.number), []).append(i)
             else:

@@ -31,7 +31,7 @@ from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages.base import Ask, Refused, bind, checked_group
 from bus_kv.protocol.messages.recovery import Copies, ListCopies, Remember, Remembered
-from bus_kv.protocol.ranges import PREFIX_BYTES, HandOver, Ranges, keyspace_in, token_range
+from bus_kv.protocol.ranges import PREFIX_BYTES, Handoff, Ranges, keyspace_in, token_range
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, from_document
 from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import Roles, is_stopped, next_epoch, reconfigured, with_record
@@ -205,7 +205,7 @@ class _Owner(NamedTuple):
 
 
 def with_log_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
-    """Correct a restored map from the ranges and the last hand-over that each log has reported.
+    """Correct a restored map from the ranges and the last handoff that each log has reported.
 
     The replies form a consistent snapshot: each log now refuses older orders, and no newer one is sent meanwhile.
     """
@@ -251,8 +251,8 @@ def _owners(replies: dict[str, Confirmed], map: ShardMap) -> list[tuple[Ranges, 
     return owners
 
 
-def _is_gain_pending(loss: HandOver, replies: dict[str, Confirmed], map: ShardMap) -> bool:
-    """Return whether the taker has yet to gain a lost range. An already reconciled taker has had no hand-over."""
+def _is_gain_pending(loss: Handoff, replies: dict[str, Confirmed], map: ShardMap) -> bool:
+    """Return whether the taker has yet to gain a lost range. An already reconciled taker has had no handoff."""
     taker, reply = map.groups.get(loss.taker), replies.get(loss.taker)
     if taker is None or (reply and reply.handed.number >= loss.number):
         return False
@@ -263,7 +263,7 @@ def _is_gain_pending(loss: HandOver, replies: dict[str, Confirmed], map: ShardMa
 
 
 def _assigned(shard: Shard, owners: list[tuple[Ranges, _Owner]], map: ShardMap) -> Shard | None:
-    """Assign a shard to the owner of its whole range, or return None. A hand-over without a loss starts again."""
+    """Assign a shard to the owner of its whole range, or return None. A handoff without a loss starts again."""
     tokens = map.tokens_of(shard)
     for ranges, owner in owners:
         if ranges.covers(*tokens):

@@ -51,7 +51,7 @@ from coordinator.balance.capacity import is_surplus
 from coordinator.balance.shards import expedite_spare_groups, pinned_shards
 from coordinator.groups.roles import is_stopped
 from coordinator.shards import layout
-from coordinator.shards.hand_over import Merge, destination, with_target, without_targets
+from coordinator.shards.handoff import Merge, destination, with_target, without_targets
 from coordinator.shards.layout import Deletion
 from coordinator.shards.staging import revealed_as, staging_of, with_reveal, with_staged
 from coordinator.view import Change, ClusterView

@@ -34,7 +34,7 @@ from coordinator.groups.roles import (
     awaits_shards,
     better_placed,
     drop_surplus_learners,
-    during_hand_over,
+    during_handoff,
     expected_seals,
     fittest,
     grow,
@@ -107,7 +107,7 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     if group.quorum != write_quorum(len(group.members), group):  # same roles, another factor
         return Roles(group.members, group.primary, group.learners)
     if group.id in map.moving:
-        return during_hand_over(group, map, view)
+        return during_handoff(group, map, view)
     if group.move and (roles := move_replica(group, map, view)):
         return roles
     refilled = drop_surplus_learners(group) or grow(group, map, view) or take_back(group, map, view)

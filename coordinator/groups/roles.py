@@ -17,7 +17,7 @@ from bus_kv.protocol.codec import Position
 from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages.heartbeat import ReplicaReport
 from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, Shard, ShardMap, majority
-from coordinator.view import ClusterView, HandOverProgress
+from coordinator.view import ClusterView, HandoffProgress
 
 Members = tuple[Member, ...]
 
@@ -151,9 +151,9 @@ def busy_groups(map: ShardMap) -> set[str]:
 # ---- planned changes of membership ----
 
 
-def during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+def during_handoff(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the next roles of a giver or taker. No replica moves; a taker adds only nodes that get the part."""
-    giver, progress = map.groups[map.moving[group.id][0].group], view.work.hand_over(group.id, map)
+    giver, progress = map.groups[map.moving[group.id][0].group], view.work.handoff(group.id, map)
     if group.id == giver.id:
         return grow(group, map, view) or transfer(group, view)
     if progress is None:
@@ -181,12 +181,12 @@ def copies_to_keep(shards: list[Shard], taker: Group, map: ShardMap) -> int:
 
 
 def has_kept_copies(taker: Group, map: ShardMap) -> bool:
-    """Return whether a gain that the taker has committed is on enough disks to end the hand-over (H6)."""
+    """Return whether a gain that the taker has committed is on enough disks to end the handoff (H6)."""
     served = taker.served
     return served is not None and served.quorum >= copies_to_keep(map.moving[taker.id], taker, map)
 
 
-def _around_part_holders(taker: Group, progress: HandOverProgress, map: ShardMap, view: ClusterView) -> Roles | None:
+def _around_part_holders(taker: Group, progress: HandoffProgress, map: ShardMap, view: ClusterView) -> Roles | None:
     """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
     if holders := progress.holders(taker):
         primary = taker.primary if progress.part_for(taker) else fittest(holders, map, view)[0].node
@@ -395,7 +395,7 @@ def better_placed(group: Group, map: ShardMap, view: ClusterView) -> list[Member
     rank, is_asked = rank_of(group.primary, map), view.requests.rebalance
     if not rank or not (is_asked or (view.settings.auto_failover and view.work.delays.allows("return", group.id))):
         return []
-    # Copies and hand-overs come first, because another primary would have to begin them again.
+    # Copies and handoffs come first, because another primary would have to begin them again.
     is_changing = group.learners or group.move or group.reconcile or group.id in map.moving
     if is_changing or group.state is not GroupState.ACTIVE:
         return []

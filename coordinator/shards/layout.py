@@ -367,7 +367,7 @@ class Deletion:
                 "wait for it; see `bus-kv doctor`"
             )
         if shards and self._locations(map) != self._counted:
-            self._count(map)  # neither group counts the keys of a hand-over in progress
+            self._count(map)  # neither group counts the keys of a handoff in progress
         if len(self._counts) < len(self._groups) or self._has_to_wait(shards, map):
             return map
         if shards:
@@ -387,7 +387,7 @@ class Deletion:
         return map
 
     def _has_to_wait(self, shards: list[Shard], map: ShardMap) -> bool:
-        """Return whether a hand-over must end first. Raises ShardUnavailable if it cannot."""
+        """Return whether a handoff must end first. Raises ShardUnavailable if it cannot."""
         ids = {shard.id for shard in shards}
         leaving = [
             id
@@ -398,7 +398,7 @@ class Deletion:
         for id in sorted({id for shard in moving for id in (shard.group, shard.taker)}):
             if is_stopped(map.groups[id], self._view):
                 raise ShardUnavailable(
-                    f"{self._what} is in a hand-over with group {id}, which has stopped: start its nodes, "
+                    f"{self._what} is in a handoff with group {id}, which has stopped: start its nodes, "
                     f"see `bus-kv recover`, or give it up (bus-kv shards delete {id} --force)"
                 )
         return bool(moving)

@@ -1,7 +1,7 @@
 """Orders the logs to execute the creations and deletions in the map (DESIGN.md, "Creation and deletion").
 
 A shard is first NEW or DELETED in the map (H1). Its primary gets an *order* to gain or lose the range, and replies
-once that is committed (H2). The shard then becomes OK or leaves the map (H6). For MOVING shards see hand_over.py.
+once that is committed (H2). The shard then becomes OK or leaves the map (H6). For MOVING shards see handoff.py.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from bus_kv.protocol.messages.shards import ChangeRanges, RangesChanged
 from bus_kv.protocol.ranges import (
     ALL_TOKENS,
     KEYSPACE_NUMBER_MAX,
-    NO_HAND_OVER,
+    NO_HANDOFF,
     NO_TOKENS,
     PREFIX_BYTES,
-    HandOver,
+    Handoff,
     Ranges,
     RangesChange,
     keyspace_in,
@@ -78,7 +78,7 @@ class RangeOrders:
             check_reported(ranges)
             check_reported(handed.ranges)
             if handed.number > map.last_epoch + EPOCHS_AHEAD_MAX:
-                raise MalformedRequest(f"no map can have assigned hand-over {handed.number}")
+                raise MalformedRequest(f"no map can have assigned handoff {handed.number}")
             confirmed = Confirmed(generation_of(group, map), map.map_version, ranges, handed)
             self._context.view.work.confirmed[group.id] = confirmed
         elif group.id in self._sent:
@@ -94,10 +94,10 @@ def waiting_groups(map: ShardMap) -> list[Group]:
 
 def order_for(group: Group, map: ShardMap) -> ChangeRanges:
     """Build the order for a group's creations and deletions."""
-    return order_of(group, map, *_to_lose_and_gain(group, map, map.map_version), NO_HAND_OVER)
+    return order_of(group, map, *_to_lose_and_gain(group, map, map.map_version), NO_HANDOFF)
 
 
-def order_of(group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: HandOver) -> ChangeRanges:
+def order_of(group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: Handoff) -> ChangeRanges:
     """Build an order. It carries the version of its map, so a log can refuse an outdated one (H2)."""
     assert group.state is GroupState.ACTIVE, "H2: only a serving primary gets orders"
     return ChangeRanges(group.id, group.begun, RangesChange(map.map_version, lose, gain, handed))
@@ -214,7 +214,7 @@ def without_unused(map: ShardMap, view: ClusterView) -> ShardMap:
     was = tuple([w for w in map.was if w.until_ms > now_ms and w.group in map.groups])
     map = map if was == map.was else replace(map, was=was)
     keyspaces = {name: k for name, k in map.keyspaces.items() if not k.is_deleted or map.ordered(name)}
-    # After a restore, a group that looks empty may turn out to be the taker of a hand-over.
+    # After a restore, a group that looks empty may turn out to be the taker of a handoff.
     named = {*map.groups} if awaits_logs(map) else named_groups(map)
     groups = {id: group for id, group in map.groups.items() if id in named}
     if (keyspaces, groups) == (map.keyspaces, map.groups):

@@ -356,7 +356,7 @@ class Gateway(Router):
         pending.replied_by, deadline_ns = self._name, now_ns + (give_up_ns - now_ns) * 4 // 5
         if isinstance(page := pending.query, Page):
             request = Request.for_query(page.group_request, pending.epoch, deadline_ns, requests.reply)
-            request.last_hand_over, request.trace = page.handed, page.trace
+            request.last_handoff, request.trace = page.handed, page.trace
         else:
             epoch = None if pending.to_any_replica else pending.epoch
             request = Request(pending.batch, b"", epoch, deadline_ns, requests.reply)

@@ -39,7 +39,7 @@ class Page:
         self._empty: set[str] = set()
         """Groups that had nothing to delete, or did not know the receipt's epoch."""
         self.handed: int | None = None
-        """Number of the current group's latest hand-over in the map; set for a delete_prefix."""
+        """Number of the current group's latest handoff in the map; set for a delete_prefix."""
         self._stretches: list[Stretch] = []
         self._is_skipped = False
         """Whether a group has left keys of a delete_prefix for the next request."""

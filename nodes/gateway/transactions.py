@@ -353,7 +353,7 @@ class Transactions(TimedComponent):
         self._settle(attempt, commit=winner == attempt.step.attempt)
 
     def _restart(self, attempt: _Commit) -> None:
-        """Plan again because a key has moved. The holds are dropped now, since a hand-over waits for them (T7)."""
+        """Plan again because a key has moved. The holds are dropped now, since a handoff waits for them (T7)."""
         node, txn = self._node, attempt.txn
         node.fetch_map()
         if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:

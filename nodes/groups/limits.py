@@ -57,7 +57,7 @@ class Limits(TimedComponent):
             self.timers.start_once("tick", node.now_ns + TICK_NS)
 
     def _reported(self, keyspace: str) -> dict[str, int]:
-        """Return the bytes by shard. During a hand-over both groups or neither may count the rows, so none does."""
+        """Return the bytes by shard. During a handoff both groups or neither may count the rows, so none does."""
         map, loads = self._node.map, self._node.loads
         return {
             shard.id: load.bytes

@@ -86,7 +86,7 @@ from bus_kv.protocol.transactions import check_steps, step_of
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import is_id
 from nodes.context import Context
-from nodes.groups.hand_over import check_given
+from nodes.groups.handoff import check_given
 from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.kv.limits import DEFAULT_TTL_BYTES
@@ -215,7 +215,7 @@ class Requests:
         request.reply_to, request.trace = reply_to, trace
         if "receipt" not in fields:
             request.deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS * 4 // 5
-            request.last_hand_over = shaped(fields.get("handed", node.map.handed(group)), Count)
+            request.last_handoff = shaped(fields.get("handed", node.map.handed(group)), Count)
         return group, keyspace, request
 
     # ---- 2. admit ----
@@ -497,7 +497,7 @@ def _check_batch(request: Request, sizes: Sizes) -> None:
     if TXN_STEP in batch.kinds:
         check_steps(batch)
     if batch.kinds == bytes([DECIDE, ABORT]) and any(batch.values[1:]):
-        request.last_hand_over = step_of(batch, 1).handed
+        request.last_handoff = step_of(batch, 1).handed
     if request.epoch is None:
         if not batch.is_read:
             raise MalformedRequest("replicas answer gets only; send writes to the primary")

@@ -142,7 +142,7 @@ class Snapshots(TimedComponent):
             reply(Trimmed())
             return
         if not part and mark.handed != replica.store.ranges.handed:
-            read = Failed("a hand-over is in progress")
+            read = Failed("a handoff is in progress")
         if isinstance(read, Failed):
             reply(Refused(read.reason))
             return
@@ -199,7 +199,7 @@ class Snapshots(TimedComponent):
             self._node.when_durable(go_on)
             return
         transfer.replica.copied = _fraction_before(transfer.cursor)
-        if _spans_hand_over(transfer.mark, mark):
+        if _spans_handoff(transfer.mark, mark):
             self.abort(name)
             return
         go_on()
@@ -310,6 +310,6 @@ def _fraction_before(cursor: ChunkCursor | None) -> float:
     return min(max(start + index / count / 2, 0.01), 1.0)
 
 
-def _spans_hand_over(first: Mark, later: Mark) -> bool:
+def _spans_handoff(first: Mark, later: Mark) -> bool:
     """Return whether chunks could lack rows that the learner must give, or contain rows it has yet to gain."""
     return first.handed != later.handed

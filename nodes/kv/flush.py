@@ -50,7 +50,7 @@ class Committed(Struct):
     lost: Ranges = NO_TOKENS
     gives: bool = False
     takes: bool = False
-    """Whether the entry is the loss, or the gain, of a hand-over."""
+    """Whether the entry is the loss, or the gain, of a handoff."""
     imported: Import | None = None
     begins_flush: bool = False
 

@@ -19,7 +19,7 @@ from bus_kv.protocol.ranges import NO_TOKENS, Ranges, RangesChange, checked_chan
 EPOCHS_MAX = 1000
 """Limit of inherited epochs. Receipts of older epochs become `unknown` once their own group is deleted."""
 ORIGINS_MAX = 256
-"""Beyond this number, the origins of the oldest hand-overs are merged with their neighbours."""
+"""Beyond this number, the origins of the oldest handoffs are merged with their neighbours."""
 SAMPLE_KEYS = 200
 STRIDE = 89
 """The sampled index advances by this much per batch. A fixed index would be biased if batches are sorted."""
@@ -29,7 +29,7 @@ class Ownership:
     def __init__(self, mark: Mark) -> None:
         self.committed, self.committed_version = mark.ranges, mark.ranges_version
         self.handed = mark.handed
-        """The last committed hand-over."""
+        """The last committed handoff."""
         self.served = mark.ranges
         """The tokens that requests may use."""
         self.losses = 0
@@ -37,7 +37,7 @@ class Ownership:
         self._appended: list[RangesChange] = []
         """Uncommitted changes that this primary has appended."""
         self._unflushed: list[tuple[int, Ranges]] = []
-        """(seq, tokens) of the committed losses and hand-overs after the mark."""
+        """(seq, tokens) of the committed losses and handoffs after the mark."""
         self._appended_imports: list[Ranges] = []
         self._imports: dict[Ranges, int] = {}
         """The keyspaces of this primary's uncommitted imports, and the last seq of committed ones after the mark."""
@@ -52,8 +52,8 @@ class Ownership:
 
     @property
     def last_number(self) -> int:
-        """The number of the last hand-over in the primary's log."""
-        return max([self.handed.number, *[change.hand_over.number for change in self._appended]])
+        """The number of the last handoff in the primary's log."""
+        return max([self.handed.number, *[change.handoff.number for change in self._appended]])
 
     @property
     def version(self) -> int:
@@ -86,9 +86,9 @@ class Ownership:
         lost = change.lose & self.committed
         self.committed = (self.committed - lost) | change.gain
         self.committed_version = change.version
-        if change.hand_over.number:
-            self.handed = change.hand_over
-        if stale := lost | change.hand_over.ranges:
+        if change.handoff.number:
+            self.handed = change.handoff
+        if stale := lost | change.handoff.ranges:
             self._unflushed.append((seq, stale))
         self._update()
         return lost
@@ -130,7 +130,7 @@ def part_gained_by(entry: LogEntry) -> str:
     if entry.records[0].kind != RANGES:
         return ""
     change = checked_change(entry.records[0].header)
-    return change.hand_over.part if change.gain and change.hand_over.number else ""
+    return change.handoff.part if change.gain and change.handoff.number else ""
 
 
 def inherited_expirations(part: Mark) -> tuple[Ended, ...]:
@@ -158,7 +158,7 @@ def changed_origins(
     """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
     gained = change.gain - before.ranges
     # The ranges of a part stay until the next change, because the part's mark is a copy of the giver's.
-    origins = clipped_origins(before.origins, before.ranges if change.hand_over.number else before.ranges - change.lose)
+    origins = clipped_origins(before.origins, before.ranges if change.handoff.number else before.ranges - change.lose)
     if part is not None:
         left = part.epoch, part.last
         inherited = clipped_origins(part.origins, gained)

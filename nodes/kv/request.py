@@ -49,8 +49,8 @@ class Request(Struct):
     """A sender on the bus, or a callback of the local gateway."""
     query: ShardRequest | None = None
     """A scan, a delete_prefix, a history, or the state of a receipt."""
-    last_hand_over: int | None = None
-    """The group's last hand-over in the sender's map, if the request is about all keys of the group."""
+    last_handoff: int | None = None
+    """The group's last handoff in the sender's map, if the request is about all keys of the group."""
     trace: str = ""
     """The trace context. Empty if the request is not traced."""
     is_for_watch: bool = False

@@ -108,7 +108,7 @@ class Recovered:
     clients: Clients = ()
     """Clients that have requests on disk, each with its highest request number."""
     parts: dict[str, Mark] = field(default_factory=dict)
-    """The node's hand-over parts by name. All its stores share this dictionary."""
+    """The node's handoff parts by name. All its stores share this dictionary."""
 
 
 class _Uncommitted(Struct):
@@ -227,16 +227,16 @@ class Store:
             # A SETTLE step applies the writes of one hold. Its retry must not apply those of a second hold.
             if batch.kinds[0] == b.TXN_STEP and not self._dedup.seen(batch, disk):
                 batch = self.locks.with_held_writes(batch)
-        if not self._serves(batch, request.last_hand_over):
+        if not self._serves(batch, request.last_handoff):
             request.respond(outside(self.group))
         elif batch.is_read:
             self._execute_read(request, on_reply)
         else:
             self._execute_write(request, on_reply, batch, disk)
 
-    def _serves(self, batch: Batch, last_hand_over: int | None) -> bool:
-        """Return whether the log, not the map, gives the group all keys (R11), and the sender knows its hand-overs."""
-        if last_hand_over is not None and last_hand_over < self.ranges.last_number:
+    def _serves(self, batch: Batch, last_handoff: int | None) -> bool:
+        """Return whether the log, not the map, gives the group all keys (R11), and the sender knows its handoffs."""
+        if last_handoff is not None and last_handoff < self.ranges.last_number:
             return False
         served = self.ranges.served
         return served.has_all(batch.keys) or all(served.has(key) or key.startswith(NO_KEYSPACE) for key in batch.keys)
@@ -729,10 +729,10 @@ class Store:
         self.locks.lose_at_end(change.lose)
 
     def _apply_change(self, committed: Committed, change: RangesChange, entry: LogEntry) -> None:
-        if change.hand_over.number:
+        if change.handoff.number:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
         committed.lost, self._imports.run = self.ranges.commit(change, entry.last), NO_TOKENS
-        part = self._parts[change.hand_over.part] if committed.takes else None
+        part = self._parts[change.handoff.part] if committed.takes else None
         self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
         # Gained keys have their earlier changes only on disk, and watches must notice a loss.
         self.recent.restart((entry.epoch, entry.last))
@@ -751,7 +751,7 @@ class Store:
 
     def _fail_unserved(self) -> None:
         """Refuse the parked requests for keys that are no longer served. Their lookups would find outdated rows."""
-        unserved = [p for p in self._parked if not self._serves(p.batch, p.request.last_hand_over)]
+        unserved = [p for p in self._parked if not self._serves(p.batch, p.request.last_handoff)]
         self._fail_parked(unserved, outside(self.group))
 
     def _send_flush(self, flush: Flush, on_done: Callable[[Flushed | Failed], None]) -> None:

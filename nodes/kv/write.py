@@ -587,7 +587,7 @@ class Evaluator:
 def _repeat_delete_prefix(seen: dict[int, FirstResult | None], digests: bytes) -> BatchReply | None:
     """Return the first result of a delete_prefix if this batch repeats it.
 
-    A repeat finds other keys, so only the first operation is compared. After a hand-over a group may know several
+    A repeat finds other keys, so only the first operation is compared. After a handoff a group may know several
     results; the one that deleted keys wins.
     """
     first = seen.get(0)

@@ -290,7 +290,7 @@ class SqlGateway:
             self._assign_shards(attempt)
 
     def _assign_shards(self, attempt: _Attempt) -> None:
-        """Choose one group for each shard (Q2). During a hand-over two groups may have it, or none."""
+        """Choose one group for each shard (Q2). During a handoff two groups may have it, or none."""
         map, owned = attempt.map, attempt.owned
         shards: dict[str, dict[str, list[ShardBounds]]] = {}
         for tokens, shard in sorted([(map.tokens_of(s), s) for s in attempt.shards_in_scope()]):

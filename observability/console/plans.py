@@ -104,7 +104,7 @@ async def _move(cluster: _Cluster, asked: Operation) -> Plan:
         f"The data is copied to {ids_text(new)}." if new else "No data is copied: the nodes have it.",
         f"Group {shard.group} hands shard {shard.id} over to group {to}.",
     ]
-    effect = f"The shard has {_size(cluster.stats.shards, shard.id)}. Its requests pause briefly at the hand-over."
+    effect = f"The shard has {_size(cluster.stats.shards, shard.id)}. Its requests pause briefly at the handoff."
     execute = cluster.admin("move", shard=shard.id, group=to)
     return Plan(f"Move shard {shard.id} to {to}", steps, effect, execute, "The move has begun.")
 

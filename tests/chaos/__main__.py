@@ -68,7 +68,7 @@ async def chaos(
     "accepted" is the time from an injection until every shard accepts writes again. "standstill" is the longest
     time without an accepted write. After a violation, the exit code is 1, and the cluster's data and the history
     are kept. The report of an interrupted run contains only measurements. If shards moved between groups, a second
-    table counts the hand-overs, both calm ones under light load and those disturbed by a fault. It shows the
+    table counts the handoffs, both calm ones under light load and those disturbed by a fault. It shows the
     slowest write to the moving keys and to other keys.
 
     Faults:
@@ -84,8 +84,8 @@ async def chaos(
     - A kill during a layout change: split-and-kill-primary, split-and-kill-coordinator, merge-and-kill-primary,
       merge-and-kill-coordinator, move-and-kill-primary, move-and-kill-coordinator, drain-and-kill-primary,
       drain-and-kill-coordinator, rebalance-and-kill-primary, rebalance-and-kill-coordinator
-    - With at least 8 shards: hand-over (a node or the coordinator is killed while shards move between groups),
-      reshape (like hand-over, while one node joins, another is drained and removed, and the cluster grows)
+    - With at least 8 shards: handoff (a node or the coordinator is killed while shards move between groups),
+      reshape (like handoff, while one node joins, another is drained and removed, and the cluster grows)
     - Disks: wipe-disk (a node is killed and restarts without data), slow-disk (every fsync takes 100 ms longer;
       needs strace)
     - Disks on FUSE, which needs root: hang-primary-disk, hang-follower-disk, slow-primary-disk (2 s per fsync),
@@ -182,12 +182,12 @@ def _print_report(call: Call, document: dict[str, Any], path: Path) -> None:
     rows = [
         [f["fault"], name, *waits.values()]
         for f in document["faults"]
-        for name, waits in f["hand_overs"].items()
+        for name, waits in f["handoffs"].items()
         if waits["count"]
     ]
     if rows:
         call.out.line()
-        call.out.table(["fault", "hand-overs", "count", "wait p50 s", "max", "other keys max"], rows)
+        call.out.table(["fault", "handoffs", "count", "wait p50 s", "max", "other keys max"], rows)
     for fault in document["faults"]:
         for text in fault["violations"][:_VIOLATIONS_SHOWN_MAX]:
             call.out.line(f"{fault['fault']}: {text}")

@@ -39,7 +39,7 @@ _CALM_MOVES = 2
 _NODES_MAX = 4
 """Maximum size of the cluster between two strikes of `reshape`."""
 _HANDING_OVER_S = 0.06
-"""Typical duration of a hand-over."""
+"""Typical duration of a handoff."""
 _PAUSE_S = 0.2
 
 
@@ -53,7 +53,7 @@ class Fault:
     servers: int = 1
     nodes: int = 3
     moves_shards: bool = False
-    """Whether the fault moves shards. If so, shards also move before each strike, to measure calm hand-overs."""
+    """Whether the fault moves shards. If so, shards also move before each strike, to measure calm handoffs."""
     groups: int = 1
     """Minimum number of groups. With 0, it depends on the number of nodes."""
     is_tolerated: bool = True
@@ -333,14 +333,14 @@ async def _keep_moving(db: Client, rng: random.Random) -> None:
 
 
 @asynccontextmanager
-async def _killed_in_hand_over(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """Move shards continuously, and kill the targets during a hand-over."""
+async def _killed_in_handoff(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """Move shards continuously, and kill the targets during a handoff."""
     async with bus_kv.connect(options=cluster.connection) as db:
         rng = random.Random((await db.map()).map_version)
         moving = asyncio.create_task(_keep_moving(db, rng))
         try:
-            async with in_time("no hand-over began"):
-                await cluster.events.next_hand_over()
+            async with in_time("no handoff began"):
+                await cluster.events.next_handoff()
             await asyncio.sleep(rng.uniform(0, _HANDING_OVER_S))
             async with _killed(cluster, names):
                 yield
@@ -351,7 +351,7 @@ async def _killed_in_hand_over(cluster: ChaosCluster, names: list[str]) -> Async
 
 @asynccontextmanager
 async def _killed_while_reshaping(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """Kill the targets during a hand-over while a new node joins and the oldest node is drained.
+    """Kill the targets during a handoff while a new node joins and the oldest node is drained.
 
     The oldest node is removed only once the cluster has grown beyond `_NODES_MAX`.
     """
@@ -360,7 +360,7 @@ async def _killed_while_reshaping(cluster: ChaosCluster, names: list[str]) -> As
         await cluster.add_node()
         await order(db, "rebalance", {})  # unpins manually moved shards
         await order(db, "drain", {"node": oldest})
-        async with _killed_in_hand_over(cluster, names):
+        async with _killed_in_handoff(cluster, names):
             yield
         if len(cluster.node_ids) <= _NODES_MAX:
             await order(db, "undrain", {"node": oldest})
@@ -399,7 +399,7 @@ FAULTS: dict[str, Fault] = {
             replace(fault, choose=_crowded(fault.choose))
             for fault in _also_with_kills("rebalance", _killed_while_rebalancing, nodes=4)
         ),
-        Fault("hand-over", _any_victims, _killed_in_hand_over, moves_shards=True, groups=2),
+        Fault("handoff", _any_victims, _killed_in_handoff, moves_shards=True, groups=2),
         Fault("reshape", _any_victims, _killed_while_reshaping, moves_shards=True, groups=0),
         Fault("pause-primary", _primary, _paused, may_be_short=True, strands_primary=True),
         Fault("pause-follower", _follower, _paused, may_be_short=True),

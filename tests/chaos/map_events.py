@@ -1,4 +1,4 @@
-"""Observes hand-overs and learners through map events. A hand-over is too short to observe by polling."""
+"""Observes handoffs and learners through map events. A handoff is too short to observe by polling."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class SeenHandOver:
+class SeenHandoff:
     began_ns: int
     bounds: dict[str, tuple[bytes, bytes | None]] = field(default_factory=dict)
     """Shard id -> (start, end)."""
@@ -27,11 +27,11 @@ class SeenHandOver:
 
 class MapEvents:
     def __init__(self) -> None:
-        self.hand_overs: dict[int, SeenHandOver] = {}
-        """The hand-overs by their number."""
+        self.handoffs: dict[int, SeenHandoff] = {}
+        """The handoffs by their number."""
         self.learners: set[tuple[str, str]] = set()
         """(group, node) of every learner seen. Only a learner copies data from another node."""
-        self._moving: dict[str, SeenHandOver] = {}
+        self._moving: dict[str, SeenHandoff] = {}
         self._begun = asyncio.Event()
 
     async def listen(self, bus: NatsBus, root: str) -> None:
@@ -47,12 +47,12 @@ class MapEvents:
                 self._moving.pop(id).ended_ns = now_ns
         for shard in delta["shards"]:
             if number := shard.get("number"):
-                seen = self.hand_overs.setdefault(number, SeenHandOver(now_ns))
+                seen = self.handoffs.setdefault(number, SeenHandoff(now_ns))
                 seen.bounds[shard["id"]], seen.ended_ns = (shard["start"], shard["end"]), None
                 self._moving[shard["id"]] = seen
                 self._begun.set()
 
-    async def next_hand_over(self) -> None:
-        """Wait until the next hand-over begins."""
+    async def next_handoff(self) -> None:
+        """Wait until the next handoff begins."""
         self._begun.clear()
         await self._begun.wait()

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tests.chaos.cycles import Transaction
     from tests.chaos.disks import Disks
     from tests.chaos.faults import Fault
-    from tests.chaos.map_events import SeenHandOver
+    from tests.chaos.map_events import SeenHandoff
 
 PROGRESS_DEADLINE_S = 120.0
 """Timeout for the operations between two strikes."""
@@ -103,7 +103,7 @@ class Report:
     verdict: Verdict | None = None
     """The result of the checks; None if the run was interrupted."""
     transactions: list[Transaction] = field(default_factory=list)
-    hand_overs: dict[int, SeenHandOver] = field(default_factory=dict)
+    handoffs: dict[int, SeenHandoff] = field(default_factory=dict)
     disks: Disks | None = None
     readers: Readers | None = None
 
@@ -116,10 +116,10 @@ class Report:
         lasting = [i for i in self.injections if not i.is_short]
         return sorted(i.accepted_s for i in lasting if i.accepted_s is not None)
 
-    def hand_over_waits(self) -> dict[str, dict[str, Any]]:
-        """Summarize the slowest write during each hand-over, for the moved keys and for all others.
+    def handoff_waits(self) -> dict[str, dict[str, Any]]:
+        """Summarize the slowest write during each handoff, for the moved keys and for all others.
 
-        A hand-over is calm if it overlaps no strike. Plain clients are excluded because they pause at random.
+        A handoff is calm if it overlaps no strike. Plain clients are excluded because they pause at random.
         """
         writes = [
             (c.invoked_ns, c.returned_ns, c.key)
@@ -128,7 +128,7 @@ class Report:
         ]
         strikes = [(i.began_ns, i.whole_ns or inf) for i in self.injections]
         waits: dict[str, list[list[float]]] = {"calm": [], "disturbed": []}
-        for seen in self.hand_overs.values():
+        for seen in self.handoffs.values():
             end_ns = seen.ended_ns or inf
             met = [(a, z, seen.has(key)) for a, z, key in writes if a < end_ns and z > seen.began_ns]
             last_ns = max([end_ns, *(z for _, z, _ in met)])
@@ -165,7 +165,7 @@ class Report:
             "disks_counted": self.disks.counted if self.disks else 0,
             "watched": len(self.readers.watched) if self.readers else 0,
             "backups": len(self.readers.backups) if self.readers else 0,
-            "hand_overs": self.hand_over_waits(),
+            "handoffs": self.handoff_waits(),
             "judged": self.verdict is not None,
             "lost": self.verdict.lost if self.verdict else None,
             "violations": self.verdict.violations if self.verdict else [],
@@ -237,7 +237,7 @@ class Trial:
             groups=self._plan.groups,
             knobs=self._plan.knobs,
         )
-        self.report.hand_overs = cluster.events.hand_overs
+        self.report.handoffs = cluster.events.handoffs
         self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
         async with cluster, bus_kv.connect(options=cluster.connection, knobs=_PATIENT) as db, AsyncExitStack() as stack:
             watching = asyncio.create_task(cluster.watch_health(db))
@@ -277,7 +277,7 @@ class Trial:
         hold_s = self._random.uniform(0.05, _SHORT_S_MAX if injection.is_short else _HOLD_S_MAX)
         await self._until_more(injection.after_operations)
         if self._fault.moves_shards:
-            # Under full load, waiting for the CPU would delay a write more than the hand-over does.
+            # Under full load, waiting for the CPU would delay a write more than the handoff does.
             self._load.is_slow = True
             await move_calmly(db, self._random)
             self._load.is_slow = False

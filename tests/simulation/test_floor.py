@@ -120,12 +120,12 @@ def test_a_group_on_one_disk_keeps_its_log_for_the_former_members() -> None:
     assert min(row.last for row in primary.disk.entries["g1"]) <= first_missed
 
 
-def test_a_hand_over_ends_only_when_the_gain_is_on_a_majority() -> None:
+def test_a_handoff_ends_only_when_the_gain_is_on_a_majority() -> None:
     """Its end makes the other nodes drop their parts."""
     stage = Move()
     stage.lead("n1")
     stage.order()
-    stage.until(lambda: bool(stage.cluster.map().moving), "the hand-over")
+    stage.until(lambda: bool(stage.cluster.map().moving), "the handoff")
     stage.is_lost = entries_of("g2", "n2", "n3")
     stage.until(lambda: len(stage.cluster.parts) >= 2, "the parts")
     away, wiped = stage.cluster.nodes[1:]

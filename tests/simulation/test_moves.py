@@ -16,11 +16,11 @@ from tests.simulation.planted.moves import (
     giver_leaves_too_soon,
     loss_does_not_wait_for_decisions,
     loss_does_not_wait_for_holds,
-    moved_again_during_a_hand_over,
+    moved_again_during_a_handoff,
     part_before_the_commit,
     parts_dropped_at_the_end,
     request_ids_stay_behind,
-    snapshot_spans_a_hand_over,
+    snapshot_spans_a_handoff,
     snapshots_without_parts,
 )
 from tests.simulation.planted.ranges import refused_from_the_commit_only, the_map_decides
@@ -320,12 +320,12 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     gain_with_one_part: (partial(late_part, ["n2", "n3"], 300), "H5"),
     parts_dropped_at_the_end: (test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
     snapshots_without_parts: (test_a_part_outlasts_all_disks_on_which_it_was_made, "waiting for the end of the move"),
-    snapshot_spans_a_hand_over: (test_a_range_is_lost_while_a_learner_copies_its_group, "not what the log says"),
+    snapshot_spans_a_handoff: (test_a_range_is_lost_while_a_learner_copies_its_group, "not what the log says"),
     giver_leaves_too_soon: (test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
     request_ids_stay_behind: (to_and_fro, "applied twice"),
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
     ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
-    moved_again_during_a_hand_over: (test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
+    moved_again_during_a_handoff: (test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
     loss_does_not_wait_for_holds: (partial(unsettled, "s3"), "half of a transaction"),
     loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
 }

@@ -8,7 +8,7 @@ import pytest
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.ranges import NO_HAND_OVER
+from bus_kv.protocol.ranges import NO_HANDOFF
 from nodes import replica
 from tests.simulation.planted.ranges import (
     any_neighbours_are_merged,
@@ -144,7 +144,7 @@ def test_a_late_order_does_not_delete_a_range_that_was_created_again() -> None:
     delete_and_create(stage, "shard")
     stage.request("put", keyspace="k", key="pz", value="new")
     group = cluster.map().groups["g1"]
-    change = [old.map_version + 1, [*old.tokens_of(old.shards["s3"])], [], NO_HAND_OVER]
+    change = [old.map_version + 1, [*old.tokens_of(old.shards["s3"])], [], NO_HANDOFF]
     order = encode_cbor({"type": "ranges", "group": "g1", "begun": group.begun, "change": change})
     inbox = cluster.subjects.node_inbox(group.primary)
     cluster.bus.publish(cluster.coordinators[0], inbox, order, "_INBOX.c1.0.0")

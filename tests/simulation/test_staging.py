@@ -12,7 +12,7 @@ from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError, Conflict, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.shard_map import ShardState
-from nodes.groups.hand_over import HandOvers
+from nodes.groups.handoff import Handoffs
 from nodes.node import NodeMachine
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.faults import Faults
@@ -156,7 +156,7 @@ class Restore:
         self.until(lambda: self.has_seen_new or self.world.now_ns > end_ns, reveal)
         self.world.run_until(self.world.now_ns + 50 * MILLISECOND_NS)
         faults.heal()
-        # The shortened timeouts of a shape can keep a hand-over from ever finding a pause in the load.
+        # The shortened timeouts of a shape can keep a handoff from ever finding a pause in the load.
         self.is_stopped = True
         self.until(lambda: not self.open and not cluster.map().staged, reveal)
         self.load(100)
@@ -223,7 +223,7 @@ def reveal(stage: Stage) -> None:
 def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The driver dies after the decision. The new owner of the home key would not know it."""
     if not waits:
-        monkeypatch.setattr(HandOvers, "_has_transactions", lambda *_: False)
+        monkeypatch.setattr(Handoffs, "_has_transactions", lambda *_: False)
     stage = staged_in("g3")
     stage.begin("executor")
     cluster = stage.cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bus_kv.protocol.codec import Count, Id
 from bus_kv.protocol.messages.base import Message, NodeRequest
-from bus_kv.protocol.ranges import HandOver, Ranges, RangesChange
+from bus_kv.protocol.ranges import Handoff, Ranges, RangesChange
 
 
 class RangesChanged(Message, tag="ranges"):
@@ -13,8 +13,8 @@ class RangesChanged(Message, tag="ranges"):
     version: Count
     ranges: Ranges
     """The tokens that the group has now."""
-    handed: HandOver
-    """The last hand-over in the group's log."""
+    handed: Handoff
+    """The last handoff in the group's log."""
 
 
 class ChangeRanges(NodeRequest[RangesChanged], tag="ranges"):
@@ -27,12 +27,12 @@ class ChangeRanges(NodeRequest[RangesChanged], tag="ranges"):
 
 
 class PartStored(Message, tag="part"):
-    handed: HandOver
-    """The hand-over, with the epoch of the loss that has made the part."""
+    handed: Handoff
+    """The handoff, with the epoch of the loss that has made the part."""
 
 
 class AwaitPart(NodeRequest[PartStored], tag="part"):
-    """Asks a node to reply once it has the part of this hand-over, which it needs to log the gain (H4).
+    """Asks a node to reply once it has the part of this handoff, which it needs to log the gain (H4).
 
     The node refuses after half a second.
     """

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from bus_kv.protocol.codec import Count, Position, Text, TimeMs
 from bus_kv.protocol.messages.base import FromReplica, Message
 from bus_kv.protocol.messages.replication import Trimmed
-from bus_kv.protocol.ranges import HandOver, Ranges
+from bus_kv.protocol.ranges import Handoff, Ranges
 
 TableName: TypeAlias = Literal["kv", "oplog", "traces", "txns", "forgotten", "requests", "clients"]
 ChunkCursor: TypeAlias = tuple[TableName, Count, Annotated[int, Meta(gt=0, le=2**31)], Sequence[Any] | None]
@@ -31,7 +31,7 @@ class WireMark(Struct):
     created: Count
     held: bytes
     set_back: list[tuple[Count, TimeMs, list[bytes]]]
-    handed: HandOver
+    handed: Handoff
     inherited: list[tuple[Count, Count, Count, bool, Count]]
     origins: list[tuple[bytes, bytes, Count, Position, Position]]
     whole_seq: Count

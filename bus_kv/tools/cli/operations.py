@@ -78,7 +78,7 @@ async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
     """Cancel the move of a shard to another group, or of a replica of its group to another node.
 
     A copy in progress stops. Completed steps are not undone, and no data is lost.
-    A hand-over that has begun runs to completion.
+    A handoff that has begun runs to completion.
 
     - `bus-kv operations cancel g1`
     """

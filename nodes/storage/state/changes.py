@@ -77,7 +77,7 @@ def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, para
     """Record the newest version of the oplog rows that meet a condition, before they are deleted.
 
     There is one record per origin and keyspace. Versions of different origins do not order their rows by age: a taker's
-    rows from before a hand-over have higher versions than the giver's newest.
+    rows from before a handoff have higher versions than the giver's newest.
     """
     before = [*map(Forgotten._make, db.execute("FROM state.forgotten").fetchall())]
     after: set[Forgotten] = set()

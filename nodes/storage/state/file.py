@@ -8,7 +8,7 @@ Only `StateFile.checkpoint` makes checkpoints, so that an interrupted one can al
 DuckDB replays its WAL row by row, which takes many seconds on a large table. So startup discards the WAL if the
 node's log reaches back to the last checkpoint.
 
-Otherwise the log relies on the WAL: after a snapshot, a hand-over, or a trim beyond the checkpoint. So a write is
+Otherwise the log relies on the WAL: after a snapshot, a handoff, or a trim beyond the checkpoint. So a write is
 reported only when it survives a power loss. DuckDB syncs no directory, and nothing that it finds when it attaches.
 """
 

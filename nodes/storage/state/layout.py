@@ -1,4 +1,4 @@
-"""The layout maps rows to their owners. A hand-over changes the layout and moves no rows.
+"""The layout maps rows to their owners. A handoff changes the layout and moves no rows.
 
 An *owner* is a group or a part. A *space* is a kv table with the history of its keys. Within a space a token has one
 owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one node lag independently, so

@@ -85,9 +85,9 @@ CHORE_PAUSE = 2
 CHORE_RETRY_S = 2.0
 LISTING_INTERVAL_S = 10.0
 URGENT_S = 1.0
-"""Delay of maintenance after an urgent flush, because the next step of the hand-over follows soon."""
+"""Delay of maintenance after an urgent flush, because the next step of the handoff follows soon."""
 POSTPONE_MAX_S = 10.0
-"""Longest delay of maintenance, so that a series of hand-overs cannot starve it."""
+"""Longest delay of maintenance, so that a series of handoffs cannot starve it."""
 FREED_AT_ONCE = 256
 """Flushed operations that are freed between two pauses (about 50 us)."""
 FREEING_PAUSE_S = 0.0005

@@ -86,10 +86,10 @@ async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: 
     ran = await chaos(tmp_path, "--fault", "reshape", "--transactions", "--readers", *SHORT)
     (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
     assert (report["lost"], report["violations"]) == (0, [])
-    assert report["hand_overs"]["disturbed"]["count"] > 0
+    assert report["handoffs"]["disturbed"]["count"] > 0
     assert report["watched"] > 0
     assert report["backups"] > 0
-    assert "hand-overs" in ran.text
+    assert "handoffs" in ran.text
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ async def write_and_trim(cluster: Cluster) -> None:
 
 
 async def live(cluster: Cluster, disk: FaultyDisk) -> dict[str, int]:
-    """Take n3 through its first start, a copy, writes, a hand-over, a kill, and a stop with its checkpoint.
+    """Take n3 through its first start, a copy, writes, a handoff, a kill, and a stop with its checkpoint.
 
     Return the time from which n3 must have each key.
     """

@@ -24,7 +24,7 @@ from bus_kv.protocol.messages.events import OperationEvent, SuspectEvent
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.replication import NOTICES, AppendEntries
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange, checked_change, token_range
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange, checked_change, token_range
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import (
@@ -148,7 +148,7 @@ def _entries(format: int) -> dict[str, Sample]:
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()
     }
-    change = RangesChange(9, OWNED, NO_TOKENS, HandOver(8, "g1", "g2", OWNED, 7))
+    change = RangesChange(9, OWNED, NO_TOKENS, Handoff(8, "g1", "g2", OWNED, 7))
     lost = [_entry(writes["abort"])]
     return result | {
         "entry: opening": Sample(
@@ -315,7 +315,7 @@ _ON_THE_WIRE = {
     Shard: dict[str, Any],
     RangesChange: list[Any],  # a sample has its bytes
     Ranges: list[bytes],
-    HandOver: tuple[int, str, str, list[bytes], int],
+    Handoff: tuple[int, str, str, list[bytes], int],
 }
 """How the golden files describe the values that have a class of their own inside a message."""
 _OTHERS = {

@@ -1,4 +1,4 @@
-"""Broken rules of hand-overs (H1–H9). Each one makes a story of test_moves.py fail."""
+"""Broken rules of handoffs (H1–H9). Each one makes a story of test_moves.py fail."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from bus_kv.core.disk import Flush, Flushed, Mark
 from bus_kv.protocol.entry import RANGES
 from bus_kv.protocol.ranges import checked_change
 from coordinator import view as cluster_view
-from coordinator.shards import hand_over, ranges
+from coordinator.shards import handoff, ranges
 from nodes.groups import snapshot
-from nodes.groups.hand_over import HandOvers
+from nodes.groups.handoff import Handoffs
 from nodes.kv.ownership import part_gained_by
 from nodes.kv.store import Store
 
@@ -31,7 +31,7 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def give(self: Store, change: RangesChange) -> None:
         if change.lose:
-            mark = replace(self.flusher.mark, handed=change.hand_over)
+            mark = replace(self.flusher.mark, handed=change.handoff)
             flush = Flush(self.group, {}, [], mark, gives=True)
             self.query_disk(flush, partial(self._on_handed, flush))
 
@@ -53,7 +53,7 @@ def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def is_ready_for(self: Store, entry: LogEntry) -> bool:
         if name := part_gained_by(entry):
-            handed = checked_change(entry.records[0].header).hand_over
+            handed = checked_change(entry.records[0].header).handoff
             self._parts.setdefault(name, Mark(lineage=((1, 1),), handed=handed))
         return True
 
@@ -63,20 +63,20 @@ def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
 def gain_with_one_part(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower gains without the part, and the coordinator waits only for the primary's part."""
     gain_without_the_part(monkeypatch)
-    monkeypatch.setattr(cluster_view.HandOverProgress, "may_gain", cluster_view.HandOverProgress.part_for)
+    monkeypatch.setattr(cluster_view.HandoffProgress, "may_gain", cluster_view.HandoffProgress.part_for)
 
 
 def parts_dropped_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node drops a part as soon as the map says that the move has ended."""
-    monkeypatch.setattr(HandOvers, "_is_needed", lambda *_: False)
+    monkeypatch.setattr(Handoffs, "_is_needed", lambda *_: False)
 
 
 def snapshots_without_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "is_part", lambda name: False)
 
 
-def snapshot_spans_a_hand_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot, "_spans_hand_over", lambda *_: False)
+def snapshot_spans_a_handoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "_spans_handoff", lambda *_: False)
 
 
 def giver_leaves_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,23 +100,23 @@ def request_ids_stay_behind(monkeypatch: pytest.MonkeyPatch) -> None:
 def gain_in_an_older_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """There are two guards: the coordinator opens an epoch first, and the primary refuses."""
     monkeypatch.setattr(cluster_view, "is_epoch_above", lambda *_: True)
-    monkeypatch.setattr(hand_over, "is_epoch_above", lambda *_: True)
-    monkeypatch.setattr(HandOvers, "_obstacle_to_gain", lambda *_: "")
+    monkeypatch.setattr(handoff, "is_epoch_above", lambda *_: True)
+    monkeypatch.setattr(Handoffs, "_obstacle_to_gain", lambda *_: "")
 
 
 def ended_before_the_gain(monkeypatch: pytest.MonkeyPatch) -> None:
     """The map gives a shard to its taker once the giver has lost it."""
-    monkeypatch.setattr(hand_over, "has_arrived", lambda known: known.loss is not None)
+    monkeypatch.setattr(handoff, "has_arrived", lambda known: known.loss is not None)
 
 
-def moved_again_during_a_hand_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def moved_again_during_a_handoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """There are two guards: the coordinator waits for the end, and a primary does not lose what it lacks."""
 
     def is_free(_group: Any, map: ShardMap) -> bool:
         return all(shard.to != shard.taker for shard in map.changing)
 
-    monkeypatch.setattr(hand_over, "is_free", is_free)
-    monkeypatch.setattr(HandOvers, "_obstacle_to", lambda *_: "")
+    monkeypatch.setattr(handoff, "is_free", is_free)
+    monkeypatch.setattr(Handoffs, "_obstacle_to", lambda *_: "")
 
 
 def loss_does_not_wait_for_holds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +128,7 @@ def loss_does_not_wait_for_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _wait_only_for(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def has_transactions(_self: HandOvers, replica: Replica, _ranges: Ranges) -> bool:
+    def has_transactions(_self: Handoffs, replica: Replica, _ranges: Ranges) -> bool:
         return bool(getattr(replica.store.locks.end, what))
 
-    monkeypatch.setattr(HandOvers, "_has_transactions", has_transactions)
+    monkeypatch.setattr(Handoffs, "_has_transactions", has_transactions)

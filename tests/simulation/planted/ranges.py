@@ -9,7 +9,7 @@ from bus_kv.protocol.messages.shards import ChangeRanges
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import ShardState
 from coordinator import coordinator
-from coordinator.shards import hand_over, layout, ranges
+from coordinator.shards import handoff, layout, ranges
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import Ownership
 from nodes.kv.store import Store
@@ -77,7 +77,7 @@ def ok_before_it_is_gained(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def deleted_rows_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk keeps the rows of a deleted range, in a group without hand-overs."""
+    """The disk keeps the rows of a deleted range, in a group without handoffs."""
     delete_ranges = state.Group.delete_ranges
 
     def keep(self: state.Group, ranges: Ranges) -> None:
@@ -122,4 +122,4 @@ def any_neighbours_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
             map = replace(map, shards={**map.shards, right: alike})
         return layout.with_merge(left, right, map)
 
-    monkeypatch.setattr(hand_over, "with_merge", with_merge)
+    monkeypatch.setattr(handoff, "with_merge", with_merge)

@@ -62,7 +62,7 @@ def run_many(seeds: range, **modes: bool) -> int:
         f"{len(seeds)} seeds, {sum(r.events for r in done)} events, "
         f"{sum(r.acknowledged for r in done)} acknowledged writes, "
         f"{sum(r.epochs for r in done)} epochs, {sum(r.deletions for r in done)} deletions, "
-        f"{sum(r.hand_overs for r in done)} hand-overs, "
+        f"{sum(r.handoffs for r in done)} handoffs, "
         f"{sum(r.merges for r in done)} merges, "
         f"{sum(r.shared for r in done)} times several groups "
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "

@@ -108,7 +108,7 @@ def _text(key: bytes) -> str:
 
 def _change(change: Any) -> str:
     version, lose, gain, (number, giver, taker, *_) = change
-    handed = f" (hand-over {number} from {giver} to {taker})" if number else ""
+    handed = f" (handoff {number} from {giver} to {taker})" if number else ""
     return f"by map {version} lose {[*lose]}, gain {[*gain]}{handed}"
 
 

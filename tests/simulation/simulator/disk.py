@@ -14,7 +14,7 @@ from bus_kv.core.machine import AppendCompleted, AppendStalled
 from bus_kv.protocol.amnesia import AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
-from nodes.groups.hand_over import lacks_part
+from nodes.groups.handoff import lacks_part
 from nodes.storage.note import LogNote
 from tests.simulation.simulator.describe import describe_append
 from tests.simulation.simulator.state import State

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 AIM_NS = 15 * MILLISECOND_NS
-"""Maximum delay between a step of a hand-over and a fault aimed at it."""
+"""Maximum delay between a step of a handoff and a fault aimed at it."""
 DRIFT_NS = SECOND_NS // 2
 """Time for which a clock keeps its rate. With fixed rates, clocks would soon be far enough apart to count as wrong."""
 NEW_GROUPS = ("g1", "g2", "g3")
@@ -88,7 +88,7 @@ class Faults:
             self._next()
 
     def _aim(self, process: Process, ready: Ready) -> None:
-        """Aim faults at the urgent flushes of a hand-over: before LOSS, after LOSS and after GAIN."""
+        """Aim faults at the urgent flushes of a handoff: before LOSS, after LOSS and after GAIN."""
         is_step = any([type(effect) is Flush and effect.is_urgent for effect in ready.effects])
         if is_step and self._random.random() < self._shape.aim:
             victim = self._random.choice([process, self._victim()])

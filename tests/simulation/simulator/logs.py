@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.entry import OPENING, RANGES, decode_entry
 from bus_kv.protocol.logged import logged_in
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, checked_change
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, checked_change
 from bus_kv.protocol.transactions import without
 from nodes.kv.locks import LockTable
 from nodes.kv.write import logged_writes
@@ -70,8 +70,8 @@ class Logs:
         self.written: dict[Version, Logged] = {}
         self.deleted = NO_TOKENS
         """All tokens that were ever deleted."""
-        self.deletions = self.hand_overs = 0
-        self.parts: dict[HandOver, Part] = {}
+        self.deletions = self.handoffs = 0
+        self.parts: dict[Handoff, Part] = {}
         """Parts that a giver has lost and no taker has gained yet."""
         self.groups = {
             name: Replay(self, cluster.log(LogEnd(name[0], *end), self._entries)) for name, end in cluster.ends.items()
@@ -112,7 +112,7 @@ class Logs:
             if both := ranges & other & self.cluster.used_tokens:
                 raise Violation(f"H8: {taker.rows[0].group} gains {both}, which is another group's")
 
-    def take(self, handed: HandOver, entry: LogEntry, committed_ns: int) -> Part:
+    def take(self, handed: Handoff, entry: LogEntry, committed_ns: int) -> Part:
         if entry.epoch <= handed.epoch:
             raise Violation(f"H5: versions do not grow: {handed} is gained in epoch {entry.epoch}")
         if handed not in self.parts and self.cluster.store.recovered:
@@ -120,10 +120,10 @@ class Logs:
         part = self.parts.pop(handed, None)
         if part is None or part.committed_ns > committed_ns:
             raise Violation(f"H3: two groups serve a key: {handed} is gained, and was not lost")
-        self.hand_overs += 1
+        self.handoffs += 1
         return part
 
-    def _follow_abandoned(self, handed: HandOver) -> None:
+    def _follow_abandoned(self, handed: Handoff) -> None:
         """Replay the abandoned log of a giver that was recovered from a replica without the loss."""
         end = max(end for end in self._entries if end.epoch == handed.epoch)
         replay = Replay(self, self.cluster.log(end, self._entries))
@@ -176,7 +176,7 @@ class Replay:
         if change.version < self._ranges_version:
             raise Violation(f"H2: {entry.group} obeys {change} after map {self._ranges_version}")
         self._ranges_version, self._ended[version] = change.version, committed_ns
-        lost, handed = change.lose & self.ranges, change.hand_over
+        lost, handed = change.lose & self.ranges, change.handoff
         losses = self._losses(lost, version)
         self.log += losses
         if handed.number and change.lose:
@@ -201,7 +201,7 @@ class Replay:
             for key in filter(lost.has, sorted({op.key for op in self.log} | dict(held).keys()))
         ]
 
-    def _give(self, handed: HandOver, committed_ns: int) -> None:
+    def _give(self, handed: Handoff, committed_ns: int) -> None:
         if handed.ranges - self.ranges:
             raise Violation(f"R11: {handed} is lost by a log that has {self.ranges}")
         self._pass_time(committed_ns)

@@ -11,7 +11,7 @@ from coordinator import view as cluster_view
 from coordinator.admin import upgrade
 from coordinator.admin import verbs as admin
 from coordinator.groups import witness
-from nodes.groups import hand_over as hand_overs
+from nodes.groups import handoff as handoffs
 from nodes.replication import follower, lease
 from nodes.replication.local_log import Status
 from tests.chaos.checker import check_exactly_once
@@ -48,7 +48,7 @@ WAITS = (
     (admin, "WAIT_NS"),
     (cluster_view, "ALL_MEMBERS_NS"),
     (cluster_view, "OVERDUE_NS"),
-    (hand_overs, "PART_WAIT_NS"),
+    (handoffs, "PART_WAIT_NS"),
     (follower, "BLOCKED_NS_MAX"),
     (upgrade, "LISTEN_NS"),
     (witness, "PAUSE_NS"),
@@ -69,7 +69,7 @@ class Result:
     """Messages and log transactions that served several groups at once."""
     deletions: int
     """Number of entries that deleted ranges."""
-    hand_overs: int
+    handoffs: int
     merges: int
     """Shards that were merged into another one."""
     forgot: bool
@@ -208,7 +208,7 @@ def _run(
         len(cluster.active),
         cluster.shared,
         logs.deletions,
-        logs.hand_overs,
+        logs.handoffs,
         len(cluster.map().merged),
         cluster.store.has_forgotten,
         cluster.amnesias,

@@ -60,7 +60,7 @@ MOVES_MS = (0, 100, 100, 300)
 """Choices for the maximum pause between requested moves; 0: no moves."""
 
 AIMS = (0.0, 0.03, 0.1, 0.3)
-"""Chance of a further fault whenever a node takes a step of a hand-over."""
+"""Chance of a further fault whenever a node takes a step of a handoff."""
 
 PURGING_RUNS = 0.3
 JOINING_RUNS = 0.25

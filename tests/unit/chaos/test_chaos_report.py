@@ -59,7 +59,7 @@ def test_recovery_times_exclude_short_strikes(tmp_path: Path):
     assert fault["accepted_s"] == {"p50": 1.5, "p99": 1.5, "max": 1.5}
 
 
-def test_calm_and_disturbed_hand_overs_are_reported_separately():
+def test_calm_and_disturbed_handoffs_are_reported_separately():
     events, ms = MapEvents(), 1_000_000
     for at_ms, number in ((100, 7), (150, 0), (1000, 8), (3000, 0)):
         shard = {"id": "s2", "start": b"m", "end": None, "number": number}
@@ -67,7 +67,7 @@ def test_calm_and_disturbed_hand_overs_are_reported_separately():
     writes = [(b"x", 0, 99), (b"x", 110, 170), (b"a", 110, 115), (b"x", 200, 900), (b"x", 1010, 3010)]
     calls = [Call("c", Kind.PUT, key, a * ms, returned_ns=z * ms) for key, a, z in writes]
     strike = Injection(["n1"], 0, False, began_ns=1020 * ms, whole_ns=2000 * ms)
-    assert Report("", calls, [strike], hand_overs=events.hand_overs).to_json()["hand_overs"] == {
+    assert Report("", calls, [strike], handoffs=events.handoffs).to_json()["handoffs"] == {
         "calm": {"count": 1, "wait_s_p50": 0.06, "wait_s_max": 0.06, "others_s_max": 0.005},
         "disturbed": {"count": 1, "wait_s_p50": 2.0, "wait_s_max": 2.0, "others_s_max": 0.0},
     }

@@ -1,4 +1,4 @@
-"""Moves of shards between groups: the records, the orders, and the termination of every hand-over."""
+"""Moves of shards between groups: the records, the orders, and the termination of every handoff."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.events import OperationRecord, decode_operation
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, checked_change
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, checked_change
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
 from coordinator.admin.operations import Operations
 from coordinator.coordinator import next_map
 from coordinator.groups.roles import with_record
-from coordinator.shards.hand_over import HandOverDriver
-from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
+from coordinator.shards.handoff import HandoffDriver
+from tests.support.handoff import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
 from tests.support.maps import WHOLE, a_group, a_node, a_shard, group_holding, members_of
 from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.ranges import HandOver
+    from bus_kv.protocol.ranges import Handoff
     from bus_kv.protocol.shard_map import Group, Shard
 
 ROUND_NS = SECOND_NS // 2
@@ -39,7 +39,7 @@ class Moving(Cluster):
         super().__init__(*records or (LEFT, RIGHT))
         nodes = {f"n{i}": a_node(f"n{i}") for i in range(1, 7)}
         self.map, self.now_ns = replace(self.map, nodes=nodes), 0
-        self.parts: dict[tuple[str, int], HandOver] = {}
+        self.parts: dict[tuple[str, int], Handoff] = {}
         self.slow: set[str] = set()
         """Nodes that fail to create the part."""
         self.gains: list[Group] = []
@@ -49,8 +49,8 @@ class Moving(Cluster):
 
     def replace_coordinator(self) -> None:
         self.sent: list[Any] = []
-        self.view.work.hand_overs = {}
-        self.hand_overs = HandOverDriver(self.view, self._send, lambda: self.now_ns, ROUND_NS)
+        self.view.work.handoffs = {}
+        self.handoffs = HandoffDriver(self.view, self._send, lambda: self.now_ns, ROUND_NS)
 
     def _send(self, *message: Any) -> None:
         self.sent.append(message)
@@ -62,12 +62,12 @@ class Moving(Cluster):
         ]
         self.view.beats = {id: Heartbeat(id, "i", (1, "r"), groups=reports) for id in self.map.nodes}
 
-    def _answer(self, node: str, request: AwaitPart | ChangeRanges) -> HandOver | None:
+    def _answer(self, node: str, request: AwaitPart | ChangeRanges) -> Handoff | None:
         if isinstance(request, AwaitPart):
             return self.parts.get((node, request.number))
         group = self.map.groups[request.group]
         _, lose, gain, handed = checked_change(request.change)
-        if handed.number <= self.handed.get(group.id, NO_HAND_OVER).number:
+        if handed.number <= self.handed.get(group.id, NO_HANDOFF).number:
             return self.handed[group.id]
         nodes = {member.node for member in group.members} - self.view.down
         if lose:
@@ -92,7 +92,7 @@ class Moving(Cluster):
         self.admin.check(self.map, 0)
         self._beat()
         self.obey()
-        self.hand_overs.drive(self.map)
+        self.handoffs.drive(self.map)
         while self.sent:
             node, request, then = self.sent.pop(0)
             if (handed := self._answer(node, request)) is None:
@@ -157,7 +157,7 @@ def test_a_shard_moves_to_a_new_group_on_its_nodes() -> None:
     assert cluster.story() == ["waiting", "handing over", "done"]
 
 
-def test_shards_on_one_route_share_a_hand_over_and_their_empty_group_is_removed() -> None:
+def test_shards_on_one_route_share_a_handoff_and_their_empty_group_is_removed() -> None:
     cluster = beside("n1 n2 n3")
     cluster.ask("move", shard="s1", group="g2")
     cluster.do("move", shard="s2", group="g2")
@@ -179,7 +179,7 @@ def test_no_loss_is_ordered_before_the_takers_epoch_is_above_the_givers() -> Non
 
 
 @pytest.mark.parametrize("turns", [0, 1])
-def test_another_coordinator_ends_a_hand_over_whose_giver_has_stopped(turns: int) -> None:
+def test_another_coordinator_ends_a_handoff_whose_giver_has_stopped(turns: int) -> None:
     cluster = Moving()
     cluster.lose()
     for _ in range(turns):
@@ -303,7 +303,7 @@ def test_both_halves_arrive_after_a_split_during_a_move() -> None:
     assert cluster.places() == [(b"", "g1"), (b"m", "g2"), (b"p", "g2"), (b"x", "g2")]
 
 
-def test_a_shard_in_a_hand_over_is_not_counted_as_empty() -> None:
+def test_a_shard_in_a_handoff_is_not_counted_as_empty() -> None:
     cluster = Moving()
     cluster.lose()
     replies = cluster.ask("delete_shard", shard="s2")
@@ -367,7 +367,7 @@ def test_a_giver_that_is_recovered_from_before_its_loss_does_not_keep_the_range(
     cluster = Moving()
     cluster.lose()
     cluster.turn()
-    cluster.logs["g1"], cluster.handed["g1"] = WHOLE, NO_HAND_OVER
+    cluster.logs["g1"], cluster.handed["g1"] = WHOLE, NO_HANDOFF
     cluster.recover("g1")
     assert cluster.has_moved()
 
@@ -377,7 +377,7 @@ def test_a_recovered_giver_does_not_serve_the_range_while_the_taker_is_down() ->
     cluster.lose()
     cluster.change("g2", members=members_of("n6"), primary="n6")
     cluster.view.down.add("n6")
-    cluster.logs["g1"], cluster.handed["g1"] = WHOLE, NO_HAND_OVER
+    cluster.logs["g1"], cluster.handed["g1"] = WHOLE, NO_HANDOFF
     cluster.recover("g1")
     cluster.turn()
     assert cluster.logs["g1"] == BELOW
@@ -402,7 +402,7 @@ def test_a_part_that_no_node_has_is_given_up_only_after_a_forced_recovery() -> N
 
 
 @pytest.mark.parametrize(("group", "left"), [("g1", []), ("g2", ["s1", "s2"])])
-def test_a_hand_over_ends_when_one_of_its_groups_is_given_up(group: str, left: list[str]) -> None:
+def test_a_handoff_ends_when_one_of_its_groups_is_given_up(group: str, left: list[str]) -> None:
     cluster = Moving()
     cluster.slow = {"n1", "n2", "n3"} if group == "g1" else set()
     cluster.lose()

@@ -13,7 +13,7 @@ from bus_kv.protocol.admin import ABOVE_EPOCH_MAX
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
 from bus_kv.protocol.messages.shards import KeyCount
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS
 from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, delta, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
@@ -58,7 +58,7 @@ class Cluster:
                 _, lose, gain, _ = order_for(group, map).change
                 self.logs[group.id] = owned = (self.logs.get(group.id, NO_TOKENS) - lose) | gain
                 self.view.work.confirmed[group.id] = Confirmed(
-                    generation_of(group, map), map.map_version, owned, NO_HAND_OVER
+                    generation_of(group, map), map.map_version, owned, NO_HANDOFF
                 )
 
     def ask(self, verb: str, **fields: Any) -> Any:
@@ -184,7 +184,7 @@ def test_a_keyspace_that_is_deleted_or_lacks_a_shard_is_not_revealed(cluster: Cl
     assert cluster.ask("reveal_keyspaces", keyspaces=["default"]) == "KEYSPACE_UNKNOWN"
 
 
-def test_a_replaced_keyspace_stays_in_service_until_its_hand_over_ends(cluster: Cluster) -> None:
+def test_a_replaced_keyspace_stays_in_service_until_its_handoff_ends(cluster: Cluster) -> None:
     cluster.stage(A, "default", group="g2")
     moving = replace(cluster.map.shards["s1"], state=ShardState.MOVING, taker="g2", number=9)
     cluster.map = replace(cluster.map, shards=cluster.map.shards | {"s1": moving})

@@ -26,7 +26,7 @@ MISSPELLINGS = [
     ("nodes/kv/indexer.py", "walk, end, keys, heads = page", "walk, keys, end, heads = page"),
     ("nodes/gateway/pages.py", '"more": has_more', '"mroe": has_more'),
     (
-        "coordinator/shards/hand_over.py",
+        "coordinator/shards/handoff.py",
         "bind(self._on_part, progress, member, progress.is_overdue)",
         "bind(self._on_reply, progress, taker)",
     ),

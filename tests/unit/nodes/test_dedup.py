@@ -168,7 +168,7 @@ def test_a_rollback_forgets_only_the_later_columns() -> None:
 def test_new_clients_need_the_disk_only_while_unlisted_ones_are_in_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "LISTED_CLIENTS_MAX", 2)
     window = DedupWindow(KNOBS, [("a", 1)], 0)
-    window.add_stored([("b", 1), ("c", 1)], 5)  # a hand-over, whose list may lack "a" and "new"
+    window.add_stored([("b", 1), ("c", 1)], 5)  # a handoff, whose list may lack "a" and "new"
     batch = make_column([("a", 2), ("b", 2), ("new", 2)])
     window.forget_idle(5 + WINDOW_MS)
     assert window.cold(batch) == [0, 2]

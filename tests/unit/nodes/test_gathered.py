@@ -15,7 +15,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DELETE, GET, PUT, Batch, BatchReply
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.logged import read_write
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, RangesChange
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, RangesChange
 from nodes.kv import dedup
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
@@ -95,9 +95,9 @@ class Primary(Alone):
         self.store.change_ranges(change)
         self.flush()
 
-    def hand_over(self, taker: Primary) -> Primary:
+    def handoff(self, taker: Primary) -> Primary:
         number = taker.log.epoch = self.log.epoch + 1
-        handed = HandOver(number, self.store.group, taker.store.group, WHOLE, self.log.epoch)
+        handed = Handoff(number, self.store.group, taker.store.group, WHOLE, self.log.epoch)
         self.change(RangesChange(number, WHOLE, NO_TOKENS, handed))
         taker.change(RangesChange(number, NO_TOKENS, WHOLE, handed))
         return taker
@@ -106,7 +106,7 @@ class Primary(Alone):
 @pytest.fixture
 def primary(tmp_path: Path) -> Iterator[Primary]:
     primary = Primary(State(tmp_path / "state"))
-    primary.change(RangesChange(1, NO_TOKENS, WHOLE, NO_HAND_OVER))
+    primary.change(RangesChange(1, NO_TOKENS, WHOLE, NO_HANDOFF))
     yield primary
     primary.state.store.close()
 
@@ -151,12 +151,12 @@ def test_a_follower_knows_the_requests_of_a_column(primary: Primary) -> None:
 
 
 @pytest.mark.parametrize("chunk_bytes", [1 << 20, slow(1)])
-def test_repeats_are_known_after_a_hand_over_and_a_snapshot(
+def test_repeats_are_known_after_a_handoff_and_a_snapshot(
     primary: Primary, other: State, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "REMAINDERS_MAX", 0)  # each read relies on its cursor
     first = results(primary.send(column(*WRITES)))
-    taker = primary.hand_over(Primary(primary.state, "g2", primary.parts))
+    taker = primary.handoff(Primary(primary.state, "g2", primary.parts))
     assert_repeats(taker, first)
     transfer(primary.state, other, taker.store.flusher.mark, chunk_bytes=chunk_bytes, name="g2")
     assert_repeats(Primary(other, "g2"), first)

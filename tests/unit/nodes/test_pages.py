@@ -11,7 +11,7 @@ from bus_kv.core.machine import Responded, Stored
 from bus_kv.errors import Overloaded, WrongShard
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, Ranges, RangesChange, token_range
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
 from bus_kv.protocol.requests import ImportRequest, ScanRequest
 from bus_kv.protocol.shard_map import to_document
 from nodes.gateway.pages import Page
@@ -33,7 +33,7 @@ def test_a_reverse_scan_over_a_lost_range_is_refused() -> None:
     batch = puts(tokens(b"a", b"z"), client="c", numbers=[1, 1], indexes=[0, 1])
     replica.submit(Request(batch, batch.encode(), 1, LATE_NS, calling(answers.append)))
     trio.settle()
-    replica.store.change_ranges(RangesChange(2, Ranges(token_range(PREFIX, b"m")), NO_TOKENS, NO_HAND_OVER))
+    replica.store.change_ranges(RangesChange(2, Ranges(token_range(PREFIX, b"m")), NO_TOKENS, NO_HANDOFF))
 
     def scan(end: bytes | None) -> Any:
         """Scan with a map in which the shard ends at `end`."""

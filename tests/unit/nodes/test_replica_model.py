@@ -20,7 +20,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.commands import TOUCH
-from bus_kv.protocol.ranges import HASH_BYTES, NO_HAND_OVER, NO_TOKENS, Ranges, RangesChange, token_range
+from bus_kv.protocol.ranges import HASH_BYTES, NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.shard_map import Member
 from nodes.groups.requests import add_prefixes, strip_prefixes
@@ -221,7 +221,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             self.flush_overtakes()
 
     def change(self, lose: Ranges, gain: Ranges) -> None:
-        self.replica.store.change_ranges(RangesChange(self.losses, lose, gain, NO_HAND_OVER))
+        self.replica.store.change_ranges(RangesChange(self.losses, lose, gain, NO_HANDOFF))
         self.turn()
 
     @rule(rows=st.dictionaries(KEYS, st.binary(max_size=4), min_size=1, max_size=4))

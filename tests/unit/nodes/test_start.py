@@ -10,7 +10,7 @@ import pytest
 from bus_kv.core.disk import Append, EntryRow, Mark, ReplicaRow, Truncation
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.protocol.entry import RANGES, WRITE, LogEntry, LogRecord
-from bus_kv.protocol.ranges import ALL_TOKENS, HandOver
+from bus_kv.protocol.ranges import ALL_TOKENS, Handoff
 from nodes.process import _can_replay
 from nodes.storage.log import NodeLog
 from tests.support.command import DEADLINE_S
@@ -67,7 +67,7 @@ def test_an_empty_log_needs_the_checkpoint_of_its_snapshot(node_log: NodeLog, ma
 
 
 def test_a_log_with_a_gain_needs_a_checkpoint_with_the_part(node_log: NodeLog) -> None:
-    handed = HandOver(5, "g2", "g1", ALL_TOKENS, 1)
+    handed = Handoff(5, "g2", "g1", ALL_TOKENS, 1)
     fill(node_log, first=4, last=4, record=LogRecord(RANGES, [1, [], ALL_TOKENS, handed]))
     before = {"g1": Mark(1, 3, created=1)}
     assert not _can_replay(node_log, before)

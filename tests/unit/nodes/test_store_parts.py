@@ -1,4 +1,4 @@
-"""The taker's state after a hand-over between two stores on one node."""
+"""The taker's state after a handoff between two stores on one node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bus_kv.core.disk import Flush
 from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges, RangesChange
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges, RangesChange
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
@@ -48,7 +48,7 @@ class Side(Alone):
 
     def do(self, batch: Batch, handed: int | None = None) -> Any:
         replies: list[Any] = []
-        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append), last_hand_over=handed)
+        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append), last_handoff=handed)
         self.store.execute(request, lambda reply, _: replies.append(reply))
         self.work()
         return replies[0]
@@ -70,14 +70,14 @@ class Side(Alone):
 def sides() -> tuple[Side, Side]:
     recovered, part = Recovered(), Group()
     giver, taker = Side(recovered, part), Side(recovered, part)
-    giver.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE, NO_HAND_OVER))
+    giver.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE, NO_HANDOFF))
     giver.work()
     return giver, taker
 
 
 def move(giver: Side, taker: Side, ranges: Ranges) -> None:
     number = taker.log.epoch = max(giver.log.epoch, taker.log.epoch) + 1
-    handed = HandOver(number, "giver", "taker", ranges, giver.log.epoch)
+    handed = Handoff(number, "giver", "taker", ranges, giver.log.epoch)
     giver.store.change_ranges(RangesChange(number, ranges, NO_TOKENS, handed))
     giver.work()
     taker.store.change_ranges(RangesChange(number, NO_TOKENS, ranges, handed))

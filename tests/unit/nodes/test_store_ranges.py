@@ -12,7 +12,7 @@ from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
@@ -34,7 +34,7 @@ class Owner(Alone):
         super().__init__(recovered=Recovered(self.disk.mark))
 
     def change(self, *, lose: Ranges = NO_TOKENS, gain: Ranges = NO_TOKENS) -> None:
-        self.store.change_ranges(RangesChange(self.store.ranges.version + 1, lose, gain, NO_HAND_OVER))
+        self.store.change_ranges(RangesChange(self.store.ranges.version + 1, lose, gain, NO_HANDOFF))
 
     def flush(self) -> None:
         """Commit and flush all entries."""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from bus_kv.client.watch import Watch
 from bus_kv.core.disk import ChangesRead, Drop, Mark, Origin
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, RangesChange
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
 from tests.support.maps import WHOLE, a_group, a_map, a_node
@@ -94,7 +94,7 @@ def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
     mark = Mark()
     for seq, pair in enumerate(pairwise(bounds), 1):
         gain = Ranges(pair)
-        change = RangesChange(8 + seq, NO_TOKENS, gain, HandOver(seq, "g1", "g2", gain, 1))
+        change = RangesChange(8 + seq, NO_TOKENS, gain, Handoff(seq, "g1", "g2", gain, 1))
         mark = Mark(ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq)))
     assert len(mark.origins) == ORIGINS_MAX
     assert Ranges.of([origin[:2] for origin in mark.origins]) == mark.ranges

@@ -13,7 +13,7 @@ import pytest
 
 from bus_kv.core import disk
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, is_part
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, is_part
 from nodes.storage.state import file as state_file
 from nodes.storage.state import snapshot as state_snapshot
 from nodes.storage.state.layout import Layout
@@ -61,7 +61,7 @@ class Node:
 
     def give(self, name: str, ranges: Ranges) -> str:
         giver = self.owners[name]
-        had, handed = replace(giver.on_disk), HandOver(next(self._numbers), name, "", ranges, 1)
+        had, handed = replace(giver.on_disk), Handoff(next(self._numbers), name, "", ranges, 1)
         flush = giver.change(lose=ranges, time_ms=self.now_ms)
         flush.mark = replace(flush.mark, handed=handed)
         left = giver.on_disk.mark = replace(giver.on_disk.mark, handed=handed)
@@ -209,7 +209,7 @@ def test_a_copy_has_no_chunks_for_the_history_of_a_neighbour(node: Node, monkeyp
     assert chunks("g2") < 15 < 30 < chunks("g1")
 
 
-def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_handoff_copies_nothing_and_waits_for_no_checkpoint(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("URGENT_S", "POSTPONE_MAX_S"):
         monkeypatch.setattr(f"nodes.storage.state.store.{name}", 1e6)
     part, checkpoints = node.give("g1", LEFT), node.state.checkpoints.qsize()
@@ -225,7 +225,7 @@ def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(node: Node, monk
 
 
 @pytest.mark.slow
-def test_a_failed_but_durable_hand_over_gives_the_same_result(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_but_durable_handoff_gives_the_same_result(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         monkeypatch.undo()
         raise duckdb.FatalException("database has been invalidated")
@@ -289,7 +289,7 @@ def test_history_from_a_snapshot_is_deleted_by_size(node: Node) -> None:
     assert [row[4] for row in node.state.contents("g2").oplog] == KEYS[1:2]
 
 
-def test_a_query_that_a_hand_over_overtakes_finds_no_foreign_rows(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_query_that_a_handoff_overtakes_finds_no_foreign_rows(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     has_begun, may_continue, original = threading.Event(), threading.Event(), Reader._fetch
 
     def fetch(*arguments: Any) -> Any:

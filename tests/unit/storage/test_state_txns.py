@@ -11,7 +11,7 @@ import pytest
 from bus_kv.core.disk import Ended, HistoryOf, Mark, ShardBounds
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, position_of, prefix_of, token_range
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, position_of, prefix_of, token_range
 from bus_kv.protocol.transactions import ABORTED, COMMITTED, HOLD, SETTLE, Held, Hold, Step
 from tests.support.maps import PREFIX, WHOLE
 from tests.support.state import S1, State, Writer, puts, tokens, transfer
@@ -171,7 +171,7 @@ def test_expired_keys_are_invisible_unless_held(state: State) -> None:
 
 def test_decisions_follow_their_home_key(state: State) -> None:
     giver, home = Writer(), Ranges(tokens(b"a", b"b"))
-    handed = HandOver(5, "g1", "g2", home, 3)
+    handed = Handoff(5, "g1", "g2", home, 3)
     state.do(decisions(giver))
     loss, gain = giver.change(lose=home), Writer("g2", NO_TOKENS).change(gain=home)
     state.ask(replace(loss, mark=replace(loss.mark, handed=handed), gives=True))

@@ -1,6 +1,6 @@
-"""Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Hand-over").
+"""Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Handoff").
 
-An order without a hand-over creates or deletes shards. In a hand-over the giver's primary logs the loss, and each of
+An order without a handoff creates or deletes shards. In a handoff the giver's primary logs the loss, and each of
 its replicas flushes the lost rows into a part. The taker's primary logs the gain once the members have that part, and
 each of its replicas adopts the part in a flush. H1–H9 are in docs/invariants.md.
 """
@@ -19,7 +19,7 @@ from bus_kv.protocol.batch import ABORT, Batch
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges, RangesChange, checked_change
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges, RangesChange, checked_change
 from bus_kv.protocol.shard_map import Group, GroupState, ShardMap
 from nodes.context import Context, TimedComponent
 from nodes.kv.ownership import outside, part_gained_by
@@ -60,7 +60,7 @@ class _PendingLoss:
     """A loss that is ordered but not logged yet."""
 
     replica: Replica
-    handed: HandOver
+    handed: Handoff
     """Has only `ranges` if they belong to a keyspace that is being replaced."""
     orders: list[_Order]
     close_ns: int = NEVER_NS
@@ -69,20 +69,20 @@ class _PendingLoss:
     """End of the wait for running transactions; 0 before `close_ns`."""
 
 
-class HandOvers(TimedComponent):
+class Handoffs(TimedComponent):
     def __init__(self, node: Context) -> None:
         super().__init__(node)
         self._losses: dict[str, _PendingLoss] = {}
         self._keep_open_until_ns = 0
         """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
         self.part_requests: list[tuple[int, int, Reply[PartStored]]] = []
-        """(hand-over number, deadline, reply)."""
+        """(handoff number, deadline, reply)."""
         self._is_saved: dict[tuple[str, int], bool] = {}
         """(group, epoch) -> whether the records of a recovered replica are in files; False while they are written."""
         self._save_retry_ns = 0
 
     def on_map(self, old: ShardMap, map: ShardMap) -> None:
-        """Flush both groups of a new hand-over early, so the flushes that block its keys are short."""
+        """Flush both groups of a new handoff early, so the flushes that block its keys are short."""
         begun = [s for s in map.changing if s.number > old.last_epoch]
         for group in dict.fromkeys([id for s in begun for id in (s.group, s.taker)]):
             if group in self._node.replicas:
@@ -107,11 +107,11 @@ class HandOvers(TimedComponent):
             return
         map = self._node.map
         replaced = map.ranges_of([s for name in map.reveal_targets for s in map.ordered(name)])
-        if change.hand_over.number and change.lose:
-            self._prepare_loss(replica, order, change.hand_over)
+        if change.handoff.number and change.lose:
+            self._prepare_loss(replica, order, change.handoff)
         elif lost := change.lose & replaced & replica.store.ranges.end:
             # Otherwise a transaction could end with some writes in the old keyspace and some in the new one (S4).
-            self._prepare_loss(replica, order, NO_HAND_OVER._replace(ranges=lost))
+            self._prepare_loss(replica, order, NO_HANDOFF._replace(ranges=lost))
         else:
             replica.change_ranges(change, partial(order.finish, replica))
 
@@ -125,7 +125,7 @@ class HandOvers(TimedComponent):
         elif change.version > self._node.map.map_version:
             self._node.fetch_map()  # logging a forged version would block all later orders
             order.reply(Refused("this node has an older map"))
-        elif 0 < change.hand_over.number <= replica.store.ranges.last_number:  # already logged
+        elif 0 < change.handoff.number <= replica.store.ranges.last_number:  # already logged
             replica.when_changed(partial(order.finish, replica))
         elif not self._repair_recovered(replica, change):
             order.reply(Refused("the records of a recovered replica are being saved"))
@@ -136,20 +136,20 @@ class HandOvers(TimedComponent):
         return None
 
     def _obstacle_to(self, change: RangesChange, replica: Replica) -> str:
-        """Return why a hand-over cannot be logged, or "" if it can."""
-        handed = change.hand_over
+        """Return why a handoff cannot be logged, or "" if it can."""
+        handed = change.handoff
         if not handed.number:
             return ""
         group = handed.giver if change.lose else handed.taker
         if replica.id != group or handed.number > self._node.map.last_epoch:
-            return "no map has ordered this hand-over"
+            return "no map has ordered this handoff"
         if change.lose - replica.store.ranges.end and replica.log.group.recovered < handed.number:
             return "the log does not have the range"
         return self._obstacle_to_gain(replica, handed) if change.gain else ""
 
     # ---- the giver: flush, close the range, wait for transactions, log the loss ----
 
-    def _prepare_loss(self, replica: Replica, order: _Order, handed: HandOver) -> None:
+    def _prepare_loss(self, replica: Replica, order: _Order, handed: Handoff) -> None:
         loss = self._losses.get(replica.id)
         if loss is None or loss.replica is not replica:
             loss = self._losses[replica.id] = _PendingLoss(replica, handed, [order])
@@ -188,7 +188,7 @@ class HandOvers(TimedComponent):
                 order.reply(Refused("transactions in the range are not settled"))
             elif replica := self._admit(order):  # role and log may have changed during the wait
                 handed = loss.handed._replace(epoch=replica.log.epoch)
-                change = order.change._replace(hand_over=handed) if handed.number else order.change
+                change = order.change._replace(handoff=handed) if handed.number else order.change
                 replica.change_ranges(change, partial(order.finish, replica))
 
     def _has_transactions(self, replica: Replica, ranges: Ranges) -> bool:
@@ -225,7 +225,7 @@ class HandOvers(TimedComponent):
                 self.part_requests.append((number, deadline_ns, reply))
                 self.timers.start_once("wake", deadline_ns)
 
-    def _obstacle_to_gain(self, replica: Replica, handed: HandOver) -> str:
+    def _obstacle_to_gain(self, replica: Replica, handed: Handoff) -> str:
         """Return why a gain cannot be logged, or "" if it can (H5)."""
         part = self._node.parts.get(handed.part)
         if part is None or part.handed != handed:
@@ -254,7 +254,7 @@ class HandOvers(TimedComponent):
             if _has_ended(mark.handed, map) and not self._is_needed(mark.handed, map)
         ]
 
-    def _is_needed(self, handed: HandOver, map: ShardMap) -> bool:
+    def _is_needed(self, handed: Handoff, map: ShardMap) -> bool:
         """Return whether the local replica of the taker has yet to adopt the part (H7)."""
         replica, group = self._node.replicas.try_use(handed.taker), map.groups.get(handed.taker)
         if replica is None or replica.store.flusher.mark.handed.number >= handed.number:
@@ -270,8 +270,8 @@ class HandOvers(TimedComponent):
     # ---- after a forced recovery ----
 
     def _repair_recovered(self, replica: Replica, change: RangesChange) -> bool:
-        """Log the hand-overs that a group recovered from an old replica has missed. Return False if it must wait."""
-        node, handed, ranges = self._node, change.hand_over, replica.store.ranges
+        """Log the handoffs that a group recovered from an old replica has missed. Return False if it must wait."""
+        node, handed, ranges = self._node, change.handoff, replica.store.ranges
         group = node.map.groups.get(replica.id)
         if group is None or not group.recovered:
             return True
@@ -323,7 +323,7 @@ class HandOvers(TimedComponent):
 def _lose_stale_rows(replica: Replica, gain: RangesChange) -> None:
     """Lose the rows that a recovered replica still has in a gained range: the part is newer."""
     if stale := replica.store.ranges.end & gain.gain:
-        replica.store.change_ranges(RangesChange(gain.version, stale, NO_TOKENS, NO_HAND_OVER))
+        replica.store.change_ranges(RangesChange(gain.version, stale, NO_TOKENS, NO_HANDOFF))
 
 
 def check_given(group: Group, batch: Batch, map: ShardMap) -> None:
@@ -334,8 +334,8 @@ def check_given(group: Group, batch: Batch, map: ShardMap) -> None:
         raise outside(group.id)
 
 
-def _has_ended(handed: HandOver, map: ShardMap) -> bool:
-    # A restored map may not know a hand-over until it is reconciled with the logs (R10).
+def _has_ended(handed: Handoff, map: ShardMap) -> bool:
+    # A restored map may not know a handoff until it is reconciled with the logs (R10).
     if handed.number > map.last_epoch or any(g.reconcile == "log" for g in map.groups.values()):
         return False
     if handed.taker not in map.groups and not map.has_deleted(handed.taker, handed.number):

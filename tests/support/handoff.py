@@ -12,7 +12,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.messages.shards import KeyCount
-from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges, token_range
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges, token_range
 from bus_kv.protocol.shard_map import Group, Shard, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
@@ -34,7 +34,7 @@ class Cluster:
         nodes = [a_node(f"n{i}") for i in (1, 2, 3)]
         self.map = map = a_map(*records or [a_shard()], nodes=nodes)
         self.logs = {id: map.ranges_of(map.shards_of(id)) for id in map.groups}
-        self.handed: dict[str, HandOver] = {}
+        self.handed: dict[str, Handoff] = {}
         self.keys = 0
         beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
         self.view = ClusterView(beats)
@@ -65,7 +65,7 @@ class Cluster:
                 version, lose, gain, _ = order_for(group, self.map).change
                 ranges = (self.logs.get(group.id, NO_TOKENS) - lose) | gain
                 self.logs[group.id] = ranges
-                history, handed = (generation_of(group, self.map), self.handed.get(group.id, NO_HAND_OVER))
+                history, handed = (generation_of(group, self.map), self.handed.get(group.id, NO_HANDOFF))
                 self.view.work.confirmed[group.id] = Confirmed(history, version, ranges, handed)
 
     def settle(self) -> None:

@@ -11,7 +11,7 @@ from bus_kv.protocol.codec import encode_cbor, unshaped
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, prefix_of, token_range
 from bus_kv.protocol.shard_map import ShardState
 from coordinator.shards.ranges import check_reported, waiting_groups
-from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, MESSAGE_BYTES, RIGHT, Cluster
+from tests.support.handoff import ABOVE, APART, BELOW, LEFT, MESSAGE_BYTES, RIGHT, Cluster
 from tests.support.maps import PREFIX, WHOLE, a_group, a_shard, members_of
 
 # ---- creation and deletion ----

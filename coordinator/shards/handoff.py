@@ -1,6 +1,6 @@
 """Moves shards between groups (DESIGN.md, "Moves between groups"). The sections follow the order of events.
 
-Shards with the same group and target share a *route* and move together. A hand-over copies nothing, so the taker
+Shards with the same group and target share a *route* and move together. A handoff copies nothing, so the taker
 must be on the giver's nodes. Shards reach other nodes in a *carrier*: a temporary group that starts with the giver's
 members and whose replicas then move to the target's nodes.
 """
@@ -16,14 +16,14 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import PreconditionFailed, ShardUnavailable, ShardUnknown
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import AwaitPart, PartStored, RangesChanged
-from bus_kv.protocol.ranges import NO_TOKENS, HandOver
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState
 from coordinator.groups import roles
 from coordinator.groups.roles import Roles, with_group, with_record
 from coordinator.shards.layout import with_merge
 from coordinator.shards.ranges import AT_REST, REFUSAL_RETRY_NS, awaits_logs, order_of, with_shards
-from coordinator.view import ClusterView, HandOverProgress, hand_over_key, is_epoch_above
+from coordinator.view import ClusterView, HandoffProgress, handoff_key, is_epoch_above
 
 # ---- set the target group ----
 
@@ -69,7 +69,7 @@ def _check_route(shard: Shard, target: str, map: ShardMap, view: ClusterView) ->
 def without_targets(id: str, map: ShardMap) -> ShardMap:
     """Cancel the move of a shard, or of all shards of a group, and the group's replica move.
 
-    A hand-over that has begun continues.
+    A handoff that has begun continues.
     """
     shards = [map.shards[id]] if id in map.shards else map.shards_of(id)
     group = map.groups.get(shards[0].group if shards else id)
@@ -104,7 +104,7 @@ class Merge:
         return with_shards([right], map, to=target)
 
 
-# ---- record the hand-over (H1) ----
+# ---- record the handoff (H1) ----
 
 
 def with_shard_moves(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
@@ -143,13 +143,13 @@ def obstacle(giver: str, target: str, map: ShardMap, view: ClusterView) -> str:
     return ""
 
 
-def can_hand_over(giver: Group, taker: Group) -> bool:
+def can_hand_off(giver: Group, taker: Group) -> bool:
     """Check H1: the part exists only on the giver's disks."""
     return all(member in giver.members for member in taker.members)
 
 
 def is_free(group: Group, map: ShardMap) -> bool:
-    """Check H1: a group has no other hand-over and no unconfirmed range."""
+    """Check H1: a group has no other handoff and no unconfirmed range."""
     return not any(group.id in (shard.group, shard.taker) for shard in map.changing)
 
 
@@ -168,7 +168,7 @@ def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool
     """Return whether a carrier is still needed. If not, it becomes an ordinary group, removed when empty (H9)."""
     if carrier.id in map.moving or (carrier.id, route[1]) in map.routes:
         return True
-    return route in map.routes and can_hand_over(map.groups[route[0]], carrier)
+    return route in map.routes and can_hand_off(map.groups[route[0]], carrier)
 
 
 def _advance_route(
@@ -176,11 +176,11 @@ def _advance_route(
 ) -> ShardMap:
     if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
         return map
-    if can_hand_over(giver, taker):
+    if can_hand_off(giver, taker):
         if len(taker.members) < roles.copies_to_keep(map.routes[giver.id, target], taker, map):
             return map
         if is_epoch_above(taker, giver.epoch):
-            return _begin_hand_over(map.routes[giver.id, target], taker, map)
+            return _begin_handoff(map.routes[giver.id, target], taker, map)
         same = Roles(taker.members, taker.primary)
         return with_record(roles.reconfigured(taker, same, roles.next_epoch(map, view), nonce()), map)
     if taker.carries:
@@ -195,9 +195,9 @@ def _advance_route(
     return with_record(replace(map.groups[id], carries=(giver.id, target)), map)
 
 
-def _begin_hand_over(shards: list[Shard], taker: Group, map: ShardMap) -> ShardMap:
+def _begin_handoff(shards: list[Shard], taker: Group, map: ShardMap) -> ShardMap:
     giver = map.groups[shards[0].group]
-    assert can_hand_over(giver, taker), "H1: the taker is on the giver's nodes"
+    assert can_hand_off(giver, taker), "H1: the taker is on the giver's nodes"
     assert is_epoch_above(taker, giver.epoch), "H1: the taker has the higher epoch"
     number = map.last_epoch + 1
     return with_shards(
@@ -225,32 +225,32 @@ def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
 # ---- order the loss and the gain (H2, H4, H5) ----
 
 
-class HandOverDriver:
+class HandoffDriver:
     """Orders the loss, asks for the part, and orders the gain. Each message is resent until it gets a reply."""
 
     def __init__(self, view: ClusterView, ask: Ask, now_ns: Callable[[], int], retry_ns: int) -> None:
         self._view, self._ask, self._now_ns, self._retry_ns = view, ask, now_ns, retry_ns
         self._retry_at_ns: dict[tuple[Any, ...], int] = {}
-        """(hand-over number, receiver) -> earliest time to resend."""
+        """(handoff number, receiver) -> earliest time to resend."""
 
     def drive(self, map: ShardMap | None) -> int:
         """Send the orders and queries that are due. Return the time of the next retry."""
         view, now_ns = self._view, self._now_ns()
-        known, view.work.hand_overs = view.work.hand_overs, {}
+        known, view.work.handoffs = view.work.handoffs, {}
         self._retry_at_ns = {key: ns for key, ns in self._retry_at_ns.items() if ns > now_ns}
         if map is None or not map.moving or view.is_behind(map) or awaits_logs(map):
             return NEVER_NS
-        for shards in hand_overs(map):
-            first, key = shards[0], hand_over_key(shards[0], map)
-            progress = view.work.hand_overs[key] = known.get(key) or HandOverProgress(
-                HandOver(first.number, first.group, first.taker, map.ranges_of(shards), epoch=0)
+        for shards in handoffs(map):
+            first, key = shards[0], handoff_key(shards[0], map)
+            progress = view.work.handoffs[key] = known.get(key) or HandoffProgress(
+                Handoff(first.number, first.group, first.taker, map.ranges_of(shards), epoch=0)
             )
             progress.waited_ns = now_ns - progress.lost_ns if progress.loss else 0
             if not progress.is_gained:
                 self._drive(progress, map.groups[first.group], map.groups[first.taker], map)
         return min(self._retry_at_ns.values(), default=NEVER_NS)
 
-    def _drive(self, progress: HandOverProgress, giver: Group, taker: Group, map: ShardMap) -> None:
+    def _drive(self, progress: HandoffProgress, giver: Group, taker: Group, map: ShardMap) -> None:
         # Order the loss only when the gain can follow, so that the keys stay available until then.
         is_ready = self._is_served(taker) and not progress.needs_epoch(giver, taker)
         has_to_lose = is_ready and progress.loss is None
@@ -280,7 +280,7 @@ class HandOverDriver:
         self._retry_at_ns.setdefault(key, self._now_ns() + self._retry_ns)
         return is_due
 
-    def _order(self, progress: HandOverProgress, group: Group, handed: HandOver, map: ShardMap) -> None:
+    def _order(self, progress: HandoffProgress, group: Group, handed: Handoff, map: ShardMap) -> None:
         if group.id != handed.giver:
             assert progress.may_gain(group), "H4: the primary and a majority have the part"
             assert is_epoch_above(group, handed.epoch), "H5: the gain has the higher epoch"
@@ -289,7 +289,7 @@ class HandOverDriver:
             order = order_of(group, map, lose, handed.ranges - lose, handed)
             self._ask(group.primary, order, bind(self._on_reply, progress, group))
 
-    def _on_reply(self, progress: HandOverProgress, group: Group, reply: RangesChanged | Refused) -> None:
+    def _on_reply(self, progress: HandoffProgress, group: Group, reply: RangesChanged | Refused) -> None:
         number, is_gain = progress.ordered.number, group.id == progress.ordered.taker
         if isinstance(reply, Refused):
             self._retry_at_ns[number, group.epoch, group.id] = self._now_ns() + REFUSAL_RETRY_NS
@@ -303,7 +303,7 @@ class HandOverDriver:
             progress.is_gained |= is_gain
 
     def _on_part(
-        self, progress: HandOverProgress, member: Member, was_overdue: bool, reply: PartStored | Refused
+        self, progress: HandoffProgress, member: Member, was_overdue: bool, reply: PartStored | Refused
     ) -> None:
         if isinstance(reply, PartStored) and progress.is_about(handed := reply.handed):
             progress.note_loss(handed, self._now_ns())  # only a committed loss makes a part
@@ -315,10 +315,10 @@ class HandOverDriver:
 # ---- record the end (H6) ----
 
 
-def with_finished_hand_overs(map: ShardMap, view: ClusterView) -> ShardMap:
+def with_finished_handoffs(map: ShardMap, view: ClusterView) -> ShardMap:
     """Assign moving shards to their taker once it has committed the gain, or once the part is lost."""
-    for shards in hand_overs(map):
-        progress = view.work.hand_over(shards[0].group, map)
+    for shards in handoffs(map):
+        progress = view.work.handoff(shards[0].group, map)
         if progress and has_arrived(progress):
             if roles.has_kept_copies(map.groups[shards[0].taker], map):
                 map = _with_taker(shards, map, AT_REST)
@@ -328,18 +328,18 @@ def with_finished_hand_overs(map: ShardMap, view: ClusterView) -> ShardMap:
     return map
 
 
-def hand_overs(map: ShardMap) -> list[list[Shard]]:
-    """Return the shards of each hand-over in progress."""
+def handoffs(map: ShardMap) -> list[list[Shard]]:
+    """Return the shards of each handoff in progress."""
     return [shards for id, shards in sorted(map.moving.items()) if shards[0].group == id]
 
 
-def has_arrived(progress: HandOverProgress) -> bool:
+def has_arrived(progress: HandoffProgress) -> bool:
     """Check H6. Ending any earlier would lose data, because nodes then drop the part."""
     assert progress.loss or not progress.is_gained, "H6: the loss precedes the gain"
     return progress.is_gained
 
 
-def _is_part_lost(progress: HandOverProgress, map: ShardMap, view: ClusterView) -> bool:
+def _is_part_lost(progress: HandoffProgress, map: ShardMap, view: ClusterView) -> bool:
     """Return whether an operator has declared disks of either group lost, and no remaining node has the part."""
     number, giver, taker, *_ = progress.ordered
     if max(map.groups[giver].begun, map.groups[taker].begun) <= number:
