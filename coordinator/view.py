@@ -41,9 +41,9 @@ Choice: TypeAlias = tuple[Literal["move", "return"], Text, Count]
 CHOICES_MAX = 1000
 """So many fit the smallest store beside the map."""
 ALL_MEMBERS_NS = SECOND_NS
-"""How long a gain waits for all members of the taker before a majority is enough (H4)."""
+"""How long a gain waits for all members of the recipient before a majority is enough (H4)."""
 OVERDUE_NS = 3 * SECOND_NS
-"""Time after the loss at which a taker without the part is reconfigured around the nodes that have it."""
+"""Time after the loss at which a recipient without the part is reconfigured around the nodes that have it."""
 
 
 class Clocks:
@@ -152,14 +152,14 @@ class HandoffProgress:
     ordered: Handoff
     """The handoff as recorded in the map, without an epoch."""
     loss: Handoff | None = None
-    """The handoff as committed in the giver's log."""
+    """The handoff as committed in the donor's log."""
     lost_ns: int = 0
     """When the coordinator learned of the loss."""
     waited_ns: int = 0
     """Time since `lost_ns`."""
     parts: dict[Member, Handoff | None] = field(default_factory=dict)
     """Disk -> the part that it holds or has gained. None: it reported no part after the part was overdue."""
-    has_giver_replied: bool = False
+    has_donor_replied: bool = False
     is_gained: bool = False
 
     @property
@@ -178,38 +178,38 @@ class HandoffProgress:
             self.lost_ns = now_ns
         self.loss = handed
 
-    def part_for(self, taker: Group) -> Handoff | None:
-        """Return the part on the taker's primary. Parts can differ if a recovered giver has repeated its loss."""
-        primary = taker.member(taker.primary)
+    def part_for(self, recipient: Group) -> Handoff | None:
+        """Return the part on the recipient's primary. Parts can differ if a recovered donor has repeated its loss."""
+        primary = recipient.member(recipient.primary)
         return self.parts.get(primary) if primary else None
 
-    def holders(self, taker: Group) -> tuple[Member, ...]:
+    def holders(self, recipient: Group) -> tuple[Member, ...]:
         """Return the members that could log the gain."""
-        part = self.part_for(taker)
-        return tuple(m for m in taker.members if (own := self.parts.get(m)) and part in (None, own))
+        part = self.part_for(recipient)
+        return tuple(m for m in recipient.members if (own := self.parts.get(m)) and part in (None, own))
 
-    def may_gain(self, taker: Group) -> bool:
+    def may_gain(self, recipient: Group) -> bool:
         """Check H4. A member without the part cannot accept the entries after the gain."""
-        needed = len(taker.members) if self.waited_ns < ALL_MEMBERS_NS else taker.quorum
-        return self.part_for(taker) is not None and len(self.holders(taker)) >= needed
+        needed = len(recipient.members) if self.waited_ns < ALL_MEMBERS_NS else recipient.quorum
+        return self.part_for(recipient) is not None and len(self.holders(recipient)) >= needed
 
-    def needs_epoch(self, giver: Group, taker: Group) -> bool:
-        """Return whether the taker's epoch is too low for the committed loss, or for a loss logged now."""
-        loss = self.part_for(taker) or self.loss
-        if loss is None and giver.state is not GroupState.ACTIVE:
+    def needs_epoch(self, donor: Group, recipient: Group) -> bool:
+        """Return whether the recipient's epoch is too low for the committed loss, or for a loss logged now."""
+        loss = self.part_for(recipient) or self.loss
+        if loss is None and donor.state is not GroupState.ACTIVE:
             return False
-        return not is_epoch_above(taker, (loss or giver).epoch)
+        return not is_epoch_above(recipient, (loss or donor).epoch)
 
 
-def is_epoch_above(taker: Group, epoch: int) -> bool:
+def is_epoch_above(recipient: Group, epoch: int) -> bool:
     """Check H1 and H5, which give a later write of a key a greater version."""
-    return taker.epoch > epoch
+    return recipient.epoch > epoch
 
 
 def handoff_key(shard: Shard, map: ShardMap) -> tuple[Any, ...]:
     """Identify a handoff. The key changes when a log or the map is replaced, which discards the progress."""
-    giver, taker = map.groups[shard.group], map.groups[shard.taker]
-    logs = [(group.id, group.created, group.recovered) for group in (giver, taker)]
+    donor, recipient = map.groups[shard.group], map.groups[shard.taker]
+    logs = [(group.id, group.created, group.recovered) for group in (donor, recipient)]
     return shard.number, shard.since, map.lost_epochs, *logs
 
 
@@ -362,7 +362,7 @@ class Work:
     """Whether the planners run on a model, whose members have no reports and count as caught up."""
 
     def handoff(self, group: str, map: ShardMap) -> HandoffProgress | None:
-        """Return the progress of the handoff in which a group is the giver or the taker."""
+        """Return the progress of the handoff in which a group is the donor or the recipient."""
         return self.handoffs.get(handoff_key(map.moving[group][0], map)) if group in map.moving else None
 
 

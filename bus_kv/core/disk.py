@@ -189,7 +189,7 @@ class Origin(NamedTuple):
     """The map version that ordered the creation of the range. It stays the same across handoffs."""
     left: tuple[int, int]
     arrived: tuple[int, int]
-    """The positions of the giver's loss, (0, 0) for a new range, and of the gain. No write lies between them."""
+    """The positions of the donor's loss, (0, 0) for a new range, and of the gain. No write lies between them."""
 
 
 def clipped_origins(origins: Sequence[Origin], ranges: Ranges) -> list[Origin]:
@@ -238,7 +238,7 @@ class Mark:
     set_back: tuple[Ended, ...] = ()
     """The points at which a new epoch or a handoff set log time back. Each is kept until log time catches up."""
     handed: Handoff = NO_HANDOFF
-    """The last handoff in the log, as giver or as taker."""
+    """The last handoff in the log, as donor or as recipient."""
     inherited: tuple[Inherited, ...] = ()
     origins: tuple[Origin, ...] = ()
     """Ascending. They cover `ranges`, and the ranges of a handoff that the last change of ranges gave away."""
@@ -252,12 +252,12 @@ class Mark:
 
 def mark_of(fields: Mapping[str, Any]) -> Mark:
     """Build a mark from decoded fields, in which tuples have become lists. A newer release's fields are dropped."""
-    number, giver, taker, bounds, epoch = fields["handed"]
+    number, donor, recipient, bounds, epoch = fields["handed"]
     typed = {
         "lineage": tuple(map(tuple, fields["lineage"])),
         "ranges": Ranges(fields["ranges"]),
         "set_back": tuple([Ended(e, ms, Ranges(own)) for e, ms, own in fields["set_back"]]),
-        "handed": Handoff(number, giver, taker, Ranges(bounds), epoch),
+        "handed": Handoff(number, donor, recipient, Ranges(bounds), epoch),
         "inherited": tuple(map(Inherited._make, fields["inherited"])),
         "origins": tuple([Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]),
         "purged": tuple(fields.get("purged", (0, 0))),

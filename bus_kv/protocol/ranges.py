@@ -121,11 +121,11 @@ class Handoff(NamedTuple):
     numbers ascend in its log."""
 
     number: Count
-    giver: Text
-    taker: Text
+    donor: Text
+    recipient: Text
     ranges: Ranges
     epoch: Count
-    """Epoch of the loss in the giver's log; 0 until the loss is logged."""
+    """Epoch of the loss in the donor's log; 0 until the loss is logged."""
 
     @property
     def part(self) -> str:

@@ -56,7 +56,7 @@ class ShardState(StrEnum):
     DELETED = "deleted"
     """The log of its group may not have lost the range yet."""
     MOVING = "moving"
-    """The log of its group may have lost the range, and that of its taker may have gained it."""
+    """The log of its group may have lost the range, and that of its recipient may have gained it."""
 
 
 class NodeState(StrEnum):
@@ -176,7 +176,7 @@ class Shard:
     since: Count = 0
     """The map version in which the shard left the state OK."""
     taker: Text = ""
-    """The receiving group, while the shard is MOVING."""
+    """The recipient of the handoff, while the shard is MOVING. `taker` is its name in the stored map."""
     number: Count = 0
     """Number of the current handoff. Shards that move together share it."""
     to: Text = ""
@@ -376,7 +376,7 @@ class ShardMap:
 
     @property
     def moving(self) -> dict[str, list[Shard]]:
-        """Giver or taker -> the shards of its handoff."""
+        """Donor or recipient -> the shards of its handoff."""
         return self._index.moving
 
     @property

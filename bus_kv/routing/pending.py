@@ -528,7 +528,7 @@ class PendingBatch(Retried):
             if shard is None:
                 pieces.setdefault((None, keyspace), []).append(i)
             elif shard.state is ShardState.MOVING:
-                # The map does not show the progress of a handoff, so alternate between giver and taker.
+                # The map does not show the progress of a handoff, so alternate between donor and recipient.
                 group = shard.taker if self.attempts % 2 and not batch.atomic else shard.group
                 pieces.setdefault((group, shard.number), []).append(i)
             else:

@@ -245,21 +245,21 @@ def _owners(replies: dict[str, Confirmed], map: ShardMap) -> list[tuple[Ranges, 
     owners = [(replies[id].ranges, _Owner(id)) for id in ids]
     for id in ids:
         handed = replies[id].handed
-        if handed.giver == id and _is_gain_pending(handed, replies, map):
-            moving = _Owner(id, ShardState.MOVING, map.map_version + 1, handed.taker, handed.number)
+        if handed.donor == id and _is_gain_pending(handed, replies, map):
+            moving = _Owner(id, ShardState.MOVING, map.map_version + 1, handed.recipient, handed.number)
             owners.append((handed.ranges, moving))
     return owners
 
 
 def _is_gain_pending(loss: Handoff, replies: dict[str, Confirmed], map: ShardMap) -> bool:
-    """Return whether the taker has yet to gain a lost range. An already reconciled taker has had no handoff."""
-    taker, reply = map.groups.get(loss.taker), replies.get(loss.taker)
-    if taker is None or (reply and reply.handed.number >= loss.number):
+    """Return whether the recipient has yet to gain a lost range. An already reconciled recipient has had no handoff."""
+    recipient, reply = map.groups.get(loss.recipient), replies.get(loss.recipient)
+    if recipient is None or (reply and reply.handed.number >= loss.number):
         return False
     if any(other.ranges & loss.ranges for other in replies.values()):
         return False
     is_known = any(shard.number == loss.number for shard in map.changing)
-    return is_known or max(taker.created, taker.recovered) < loss.number
+    return is_known or max(recipient.created, recipient.recovered) < loss.number
 
 
 def _assigned(shard: Shard, owners: list[tuple[Ranges, _Owner]], map: ShardMap) -> Shard | None:

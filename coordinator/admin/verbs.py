@@ -354,8 +354,8 @@ class Admin:
         elif not is_stopped(group, self._view):
             raise PreconditionFailed(f"{id} is a group that has not stopped: delete its shards or keyspaces")
         elif not is_forced:
-            is_taker = any(shard.taker == id for shard in map.changing)
-            arriving = ", and may lose those that are moving to it" if is_taker else ""
+            is_recipient = any(shard.taker == id for shard in map.changing)
+            arriving = ", and may lose those that are moving to it" if is_recipient else ""
             raise PreconditionFailed(f"{id} is a group: --force discards the keys of all its shards{arriving}")
         else:
             deletion = Deletion(

@@ -94,13 +94,13 @@ def with_step(step: Step, map: ShardMap, view: ClusterView, nonce: Callable[[], 
             old = map.groups[id]
             roles = Roles(old.members, node, old.learners)
             return with_record(reconfigured(old, roles, next_epoch(map, view), nonce()), map)
-        case MoveShards(ids, giver, taker, primary):
-            old, shards = map.groups[giver], [map.shards[id] for id in ids]
-            if taker not in map.groups:
+        case MoveShards(ids, donor, recipient, primary):
+            old, shards = map.groups[donor], [map.shards[id] for id in ids]
+            if recipient not in map.groups:
                 roles = Roles(old.members, primary or old.primary)
                 factor = map.keyspaces[shards[0].keyspace].replication_factor
-                map = with_group(taker, roles, factor, map, view, nonce)
-            return with_shards(shards, map, to=taker)
+                map = with_group(recipient, roles, factor, map, view, nonce)
+            return with_shards(shards, map, to=recipient)
     return map
 
 
@@ -294,8 +294,8 @@ class Forecast:
             for shard in map.shards_of(id):
                 if shard.id in kept and (shard.to or shard.taker):
                     routes.setdefault(shard.to or shard.taker, []).append(shard.id)
-            for taker, ids in routes.items():
-                self._move_shards(MoveShards(tuple(ids), id, taker))
+            for recipient, ids in routes.items():
+                self._move_shards(MoveShards(tuple(ids), id, recipient))
         self._normalize()
 
     def take(self, step: Step) -> None:
@@ -330,19 +330,19 @@ class Forecast:
         self.map = with_record(replace(done, state=GroupState.ACTIVE, reconcile="", carries=None), self.map)
 
     def _move_shards(self, step: MoveShards) -> None:
-        ids, giver, loads = step.shards, self.map.groups[step.giver], self._loads
-        if step.taker not in self.map.groups:
+        ids, donor, loads = step.shards, self.map.groups[step.donor], self._loads
+        if step.recipient not in self.map.groups:
             self.map = with_step(step, self.map, self.view, str)
-            self._finish(self.map.groups[step.taker])
-            self.steps.append(RebalanceStep("group", group=step.taker, members=[m.node for m in giver.members]))
-        size, new = loads.sum_of(ids).bytes, nodes_of(self.map.groups[step.taker]) - nodes_of(giver)
+            self._finish(self.map.groups[step.recipient])
+            self.steps.append(RebalanceStep("group", group=step.recipient, members=[m.node for m in donor.members]))
+        size, new = loads.sum_of(ids).bytes, nodes_of(self.map.groups[step.recipient]) - nodes_of(donor)
         named, copied = [*ids[:NAMED_MAX]], size * len(new)
-        self.steps.append(RebalanceStep("shards", giver.id, step.taker, size, copied, shards=named, count=len(ids)))
-        self._put_shards([_in_group(self.map.shards[id], step.taker) for id in ids])
-        for id in (giver.id, step.taker):
+        self.steps.append(RebalanceStep("shards", donor.id, step.recipient, size, copied, shards=named, count=len(ids)))
+        self._put_shards([_in_group(self.map.shards[id], step.recipient) for id in ids])
+        for id in (donor.id, step.recipient):
             loads.groups[id] = loads.sum_of([shard.id for shard in self.map.shards_of(id)])
-        if giver.id in loads.late:
-            loads.late.add(step.taker)
+        if donor.id in loads.late:
+            loads.late.add(step.recipient)
         # CPU use after the move cannot be predicted.
         self.view.work.delays.observe("busy group", (), 0)
 

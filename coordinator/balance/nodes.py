@@ -44,11 +44,11 @@ class Lead:
 @dataclass(frozen=True, slots=True)
 class MoveShards:
     shards: tuple[str, ...]
-    giver: str
-    taker: str
-    """The target group. An unused id creates a group with the giver's members."""
+    donor: str
+    recipient: str
+    """The target group. An unused id creates a group with the donor's members."""
     primary: str = ""
-    """The primary of a new target group (default: the giver's)."""
+    """The primary of a new target group (default: the donor's)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,20 +44,20 @@ def with_factors(map: ShardMap) -> ShardMap:
 def other_factor(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move shards that need another factor to a group of that factor on the same nodes. This copies nothing."""
     groups = _shards_by_factor(map)
-    for giver, wanted in groups:
-        if len(wanted) < 2 or giver.factor not in wanted or not _is_ready(giver, view):
+    for donor, wanted in groups:
+        if len(wanted) < 2 or donor.factor not in wanted or not _is_ready(donor, view):
             continue
-        factor = max(wanted.keys() - {giver.factor})
+        factor = max(wanted.keys() - {donor.factor})
         twins = [
             group.id
             for group, own in groups
             if group.factor == factor
             and factor in own
-            and nodes_of(group) == nodes_of(giver)
+            and nodes_of(group) == nodes_of(donor)
             and _is_ready(group, view)
         ]
         if shards := tuple([s.id for s in wanted[factor] if s.state is ShardState.OK]):
-            return [MoveShards(shards, giver.id, twins[0] if twins else next(unused_ids(map)))]
+            return [MoveShards(shards, donor.id, twins[0] if twins else next(unused_ids(map)))]
     return []
 
 
@@ -96,21 +96,21 @@ def missing_group(map: ShardMap, view: ClusterView) -> list[Step]:
         if late := [g.id for g in groups if view.loads.current(g.id, map) is None]:
             return [AwaitSizes(late[0])]
         share = (total + sum([len(map.shards_of(group.id)) for group in groups])) / wanted
-        for giver in sorted(groups, key=lambda g: -bytes_in(g, view) - len(map.shards_of(g.id))):
-            if steps := _divide(giver.id, share, map, view):
+        for donor in sorted(groups, key=lambda g: -bytes_in(g, view) - len(map.shards_of(g.id))):
+            if steps := _divide(donor.id, share, map, view):
                 return steps
     return []
 
 
-def _divide(giver: str, share: float, map: ShardMap, view: ClusterView) -> list[Step]:
-    sizes, taker = sizes_of(giver, map, view), next(unused_ids(map))
+def _divide(donor: str, share: float, map: ShardMap, view: ClusterView) -> list[Step]:
+    sizes, recipient = sizes_of(donor, map, view), next(unused_ids(map))
     if sizes is None:
-        return [AwaitSizes(giver)]
+        return [AwaitSizes(donor)]
     sizes = {id: size + 1 for id, size in sizes.items()}  # divide empty shards by count
-    chosen = select_shards(sizes, min(share, sum(sizes.values()) / 2), taker, map, view)
+    chosen = select_shards(sizes, min(share, sum(sizes.values()) / 2), recipient, map, view)
     if isinstance(chosen, Split):
         return [chosen]
-    return [MoveShards(chosen, giver, taker)] if 0 < len(chosen) < len(sizes) else []
+    return [MoveShards(chosen, donor, recipient)] if 0 < len(chosen) < len(sizes) else []
 
 
 def spare_group(map: ShardMap, view: ClusterView) -> list[Step]:
@@ -146,21 +146,21 @@ def _dissolve(groups: list[Group], map: ShardMap, view: ClusterView) -> MoveShar
     """Move the shards of the smallest group to the group that needs the least copying."""
     groups = sorted(groups, key=lambda group: (bytes_in(group, view), -group.created))
     fit = [group for group in groups if is_fit(group, map, view)]
-    for giver in groups:
-        shards = tuple([shard.id for shard in map.shards_of(giver.id)])
-        takers = [g for g in fit if g is not giver and _can_absorb(giver, g, view)]
-        if takers and all(may_move(map.shards[id], view) for id in shards):
-            taker = min(takers, key=lambda group: len(nodes_of(group) - nodes_of(giver)))
-            return MoveShards(shards, giver.id, taker.id)
+    for donor in groups:
+        shards = tuple([shard.id for shard in map.shards_of(donor.id)])
+        recipients = [g for g in fit if g is not donor and _can_absorb(donor, g, view)]
+        if recipients and all(may_move(map.shards[id], view) for id in shards):
+            recipient = min(recipients, key=lambda group: len(nodes_of(group) - nodes_of(donor)))
+            return MoveShards(shards, donor.id, recipient.id)
     return None
 
 
-def _can_absorb(giver: Group, taker: Group, view: ClusterView) -> bool:
+def _can_absorb(donor: Group, recipient: Group, view: ClusterView) -> bool:
     """Return whether one primary could easily handle the load of both groups."""
-    load = view.loads.of(giver.id)
+    load = view.loads.of(donor.id)
     if load is not None and load.operations_s is not None and load.operations_s < 1:
         return True
-    primaries = dict.fromkeys([giver.primary, taker.primary])
+    primaries = dict.fromkeys([donor.primary, recipient.primary])
     return sum([cpu_of(node, view) for node in primaries]) <= CPU_IDLE
 
 
@@ -201,26 +201,26 @@ def strained_groups(map: ShardMap, view: ClusterView) -> list[str]:
 
 def busy_primary(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move half of a busy group's load to a group with the same members and an idle primary."""
-    for giver in _long_busy(map, view):
-        idle = [m.node for m in beside_primary(giver, map) if _is_idle(m.node, map, view)]
-        if not idle or cpu_of(giver.primary, view) < CPU_BUSY:
+    for donor in _long_busy(map, view):
+        idle = [m.node for m in beside_primary(donor, map) if _is_idle(m.node, map, view)]
+        if not idle or cpu_of(donor.primary, view) < CPU_BUSY:
             continue
-        twins = [g.id for g in _idle_groups(giver, map, view) if nodes_of(g) == nodes_of(giver)]
-        if not twins and len(by_factor(map)[giver.factor]) >= len(map.nodes):
+        twins = [g.id for g in _idle_groups(donor, map, view) if nodes_of(g) == nodes_of(donor)]
+        if not twins and len(by_factor(map)[donor.factor]) >= len(map.nodes):
             continue  # there is already one group per node
         led = Counter(group.primary for group in map.groups.values())
         primary = min(idle, key=lambda node: (led[node], cpu_of(node, view), node))
-        taker = twins[0] if twins else next(unused_ids(map))
-        if steps := _share_load(giver.id, taker, primary, map, view):
+        recipient = twins[0] if twins else next(unused_ids(map))
+        if steps := _share_load(donor.id, recipient, primary, map, view):
             return steps
     return []
 
 
 def even_group_load(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move shards from a busy group to the least loaded group with an idle primary."""
-    for giver in _long_busy(map, view):
-        for taker in _idle_groups(giver, map, view)[:1]:
-            if steps := _share_load(giver.id, taker.id, "", map, view):
+    for donor in _long_busy(map, view):
+        for recipient in _idle_groups(donor, map, view)[:1]:
+            if steps := _share_load(donor.id, recipient.id, "", map, view):
                 return steps
     return []
 
@@ -230,9 +230,9 @@ def _long_busy(map: ShardMap, view: ClusterView) -> list[Group]:
     return [map.groups[id] for id in sorted(ids, key=lambda id: -_rate(id, view))]
 
 
-def _idle_groups(giver: Group, map: ShardMap, view: ClusterView) -> list[Group]:
-    """Return the groups that could take load from the giver, least loaded first."""
-    others = [g for g in by_factor(map)[giver.factor] if g.primary != giver.primary]
+def _idle_groups(donor: Group, map: ShardMap, view: ClusterView) -> list[Group]:
+    """Return the groups that could take load from the donor, least loaded first."""
+    others = [g for g in by_factor(map)[donor.factor] if g.primary != donor.primary]
     idle = [g for g in others if _is_idle(g.primary, map, view) and is_fit(g, map, view)]
     return sorted(idle, key=lambda group: _rate(group.id, view))
 
@@ -253,18 +253,18 @@ def _rate(group: str, view: ClusterView) -> float:
     return (load.operations_s or 0) if load else 0
 
 
-def _share_load(giver: str, taker: str, primary: str, map: ShardMap, view: ClusterView) -> list[Step]:
-    rates, others = rates_of(giver, map, view), rates_of(taker, map, view)
+def _share_load(donor: str, recipient: str, primary: str, map: ShardMap, view: ClusterView) -> list[Step]:
+    rates, others = rates_of(donor, map, view), rates_of(recipient, map, view)
     if rates is None or others is None:
-        return [AwaitSizes(giver if rates is None else taker)]
+        return [AwaitSizes(donor if rates is None else recipient)]
     more, less = sum(rates.values()), sum(others.values())
     if not is_uneven(more, less, view.knobs.balance_load_min):
         return []
-    chosen = select_shards(rates, (more - less) / 2, taker, map, view, by_load=True)
+    chosen = select_shards(rates, (more - less) / 2, recipient, map, view, by_load=True)
     if isinstance(chosen, Split):
         return [chosen]
     is_worthwhile = _is_worthwhile(chosen, rates, more - less)
-    return [MoveShards(chosen, giver, taker, primary)] if is_worthwhile else []
+    return [MoveShards(chosen, donor, recipient, primary)] if is_worthwhile else []
 
 
 def even_group_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
@@ -273,35 +273,37 @@ def even_group_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
         sizes = {g.id: load.bytes for g in groups if (load := view.loads.of(g.id))}
         known = sorted([g for g in groups if g.id in sizes], key=lambda group: sizes[group.id])
         fit = [group for group in known if is_fit(group, map, view)]
-        for giver in reversed(known):
-            taker = next((g for g in fit if nodes_of(g) != nodes_of(giver)), giver)
-            more, less = sizes[giver.id], sizes[taker.id]
+        for donor in reversed(known):
+            recipient = next((g for g in fit if nodes_of(g) != nodes_of(donor)), donor)
+            more, less = sizes[donor.id], sizes[recipient.id]
             if is_uneven(more, less, view.knobs.balance_bytes_min) and (
-                steps := _share_bytes(giver.id, taker.id, more - less, [*sizes], map, view)
+                steps := _share_bytes(donor.id, recipient.id, more - less, [*sizes], map, view)
             ):
                 return steps
     return []
 
 
-def _share_bytes(giver: str, taker: str, gap: float, groups: list[str], map: ShardMap, view: ClusterView) -> list[Step]:
+def _share_bytes(
+    donor: str, recipient: str, gap: float, groups: list[str], map: ShardMap, view: ClusterView
+) -> list[Step]:
     """Move half of the gap. If that would make the load uneven, move only shards without load."""
-    sizes, rates = sizes_of(giver, map, view), rates_of(giver, map, view)
-    others = rates_of(taker, map, view)
+    sizes, rates = sizes_of(donor, map, view), rates_of(donor, map, view)
+    others = rates_of(recipient, map, view)
     if sizes is None or rates is None:
-        return [AwaitSizes(giver)]
-    if others is None or view.loads.current(taker, map) is None:
-        return [AwaitSizes(taker)]
+        return [AwaitSizes(donor)]
+    if others is None or view.loads.current(recipient, map) is None:
+        return [AwaitSizes(recipient)]
     more, less = sum(rates.values()), sum(others.values())
-    rest = [_rate(id, view) for id in groups if id not in (giver, taker)]
+    rest = [_rate(id, view) for id in groups if id not in (donor, recipient)]
     for amounts in (sizes, {id: size for id, size in sizes.items() if not rates[id]}):
-        chosen = select_shards(amounts, gap / 2, taker, map, view)
+        chosen = select_shards(amounts, gap / 2, recipient, map, view)
         if isinstance(chosen, Split):
             return [chosen]
         moved = sum([rates[id] for id in chosen])
         after = [more - moved, less + moved, *rest]
         is_even = not is_uneven(max(after), min(after), view.knobs.balance_load_min)
         if _is_worthwhile(chosen, sizes, gap) and (is_even or moved <= max(more - less, 0)):
-            return [MoveShards(chosen, giver, taker)]
+            return [MoveShards(chosen, donor, recipient)]
     return []
 
 
@@ -365,7 +367,13 @@ def may_split(shard: Shard, by_load: bool, view: ClusterView) -> bool:
 
 
 def select_shards(
-    amounts: Mapping[str, float], goal: float, taker: str, map: ShardMap, view: ClusterView, *, by_load: bool = False
+    amounts: Mapping[str, float],
+    goal: float,
+    recipient: str,
+    map: ShardMap,
+    view: ClusterView,
+    *,
+    by_load: bool = False,
 ) -> tuple[str, ...] | Split:
     """Return shards whose amounts add up to about the goal, or the split that is needed first.
 
@@ -384,7 +392,7 @@ def select_shards(
             chosen += keyspaces[name]
             goal -= totals[name]
         elif totals[name]:
-            rest += _from_the_edge(keyspaces[name], taker, map)
+            rest += _from_the_edge(keyspaces[name], recipient, map)
     enough = slack
     for id in rest if goal > slack else ():
         is_too_large = amounts[id] > goal + slack
@@ -400,8 +408,8 @@ def select_shards(
     return tuple(chosen)
 
 
-def _from_the_edge(ids: list[str], taker: str, map: ShardMap) -> list[str]:
-    """Order the shards ascending if the taker owns the keys just before them, otherwise descending."""
+def _from_the_edge(ids: list[str], recipient: str, map: ShardMap) -> list[str]:
+    """Order the shards ascending if the recipient owns the keys just before them, otherwise descending."""
     first = map.shards[ids[0]]
-    adjoins = any((s.end, s.group) == (first.start, taker) for s in map.stretches(first.keyspace))
+    adjoins = any((s.end, s.group) == (first.start, recipient) for s in map.stretches(first.keyspace))
     return ids if adjoins else ids[::-1]

@@ -152,61 +152,61 @@ def busy_groups(map: ShardMap) -> set[str]:
 
 
 def during_handoff(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
-    """Return the next roles of a giver or taker. No replica moves; a taker adds only nodes that get the part."""
-    giver, progress = map.groups[map.moving[group.id][0].group], view.work.handoff(group.id, map)
-    if group.id == giver.id:
+    """Return the next roles during a handoff. No replica moves; a recipient adds only nodes that get the rows."""
+    donor, progress = map.groups[map.moving[group.id][0].group], view.work.handoff(group.id, map)
+    if group.id == donor.id:
         return grow(group, map, view) or transfer(group, view)
     if progress is None:
         return None
     if progress.is_gained:
         return None if has_kept_copies(group, map) else grow(group, map, view)
-    if progress.needs_epoch(giver, group):
+    if progress.needs_epoch(donor, group):
         return Roles(group.members, group.primary, group.learners)
     if progress.loss is None:
-        return grow(group, map, view, giver.members) or _refill(group, map, view) or transfer(group, view)
+        return grow(group, map, view, donor.members) or _refill(group, map, view) or transfer(group, view)
     have_replied = all(member in progress.parts for member in group.members)
     is_stuck = progress.is_overdue and have_replied and not progress.may_gain(group)
     return _around_part_holders(group, progress, map, view) if is_stuck else None
 
 
-def _refill(taker: Group, map: ShardMap, view: ClusterView) -> Roles | None:
-    """Grow a taker that is below the floor with any node. Its own shards cannot wait for the giver's nodes (R13)."""
-    return grow(taker, map, view) if len(taker.members) < floors_in(taker, map)[-1] else None
+def _refill(recipient: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Grow a recipient below the floor with any node. Its own shards cannot wait for the donor's (R13)."""
+    return grow(recipient, map, view) if len(recipient.members) < floors_in(recipient, map)[-1] else None
 
 
-def copies_to_keep(shards: list[Shard], taker: Group, map: ShardMap) -> int:
-    """Return the number of the taker's disks that must have these shards before the giver's rows are dropped (R13)."""
-    floor = max([floor_of(name, taker, map) for name in {shard.keyspace for shard in shards}])
+def copies_to_keep(shards: list[Shard], recipient: Group, map: ShardMap) -> int:
+    """Return how many of the recipient's disks must have these shards before the donor's rows are dropped (R13)."""
+    floor = max([floor_of(name, recipient, map) for name in {shard.keyspace for shard in shards}])
     return min(floor, highest_floor(map.groups[shards[0].group]))
 
 
-def has_kept_copies(taker: Group, map: ShardMap) -> bool:
-    """Return whether a gain that the taker has committed is on enough disks to end the handoff (H6)."""
-    served = taker.served
-    return served is not None and served.quorum >= copies_to_keep(map.moving[taker.id], taker, map)
+def has_kept_copies(recipient: Group, map: ShardMap) -> bool:
+    """Return whether a gain that the recipient has committed is on enough disks to end the handoff (H6)."""
+    served = recipient.served
+    return served is not None and served.quorum >= copies_to_keep(map.moving[recipient.id], recipient, map)
 
 
-def _around_part_holders(taker: Group, progress: HandoffProgress, map: ShardMap, view: ClusterView) -> Roles | None:
+def _around_part_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, view: ClusterView) -> Roles | None:
     """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
-    if holders := progress.holders(taker):
-        primary = taker.primary if progress.part_for(taker) else fittest(holders, map, view)[0].node
-        others = [member for member in taker.members if member not in holders]
-        while write_quorum(len(holders) + len(others), taker) > len(holders):
+    if holders := progress.holders(recipient):
+        primary = recipient.primary if progress.part_for(recipient) else fittest(holders, map, view)[0].node
+        others = [member for member in recipient.members if member not in holders]
+        while write_quorum(len(holders) + len(others), recipient) > len(holders):
             others.pop()
         # Below the floor, the group would refuse QUORUM until the others have returned as learners.
-        if len(holders) + len(others) < floors_in(taker, map)[0] and not progress.is_long_overdue:
+        if len(holders) + len(others) < floors_in(recipient, map)[0] and not progress.is_long_overdue:
             return None
-        return Roles((*holders, *others), primary, taker.learners)
+        return Roles((*holders, *others), primary, recipient.learners)
     able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
-    if not able or any(member in taker.learners for member in able):
-        return _promote(taker, view, able) if able else _refill(taker, map, view)
-    return Roles(taker.members, taker.primary, (fittest(able, map, view)[0],))
+    if not able or any(member in recipient.learners for member in able):
+        return _promote(recipient, view, able) if able else _refill(recipient, map, view)
+    return Roles(recipient.members, recipient.primary, (fittest(able, map, view)[0],))
 
 
 def awaits_shards(group: Group, map: ShardMap) -> bool:
     """Return whether an empty group waits for shards on its nodes. If it grew now, they would need a carrier."""
-    givers = [map.groups[giver] for giver, to in map.routes if to == group.id]
-    return not map.shards_of(group.id) and any({*g.members} == {*group.members} for g in givers)
+    donors = [map.groups[donor] for donor, to in map.routes if to == group.id]
+    return not map.shards_of(group.id) and any({*g.members} == {*group.members} for g in donors)
 
 
 def awaits_restart(group: Group, map: ShardMap, view: ClusterView) -> bool:

@@ -1,7 +1,7 @@
 """Moves shards between groups (DESIGN.md, "Moves between groups"). The sections follow the order of events.
 
-Shards with the same group and target share a *route* and move together. A handoff copies nothing, so the taker
-must be on the giver's nodes. Shards reach other nodes in a *carrier*: a temporary group that starts with the giver's
+Shards with the same group and target share a *route* and move together. A handoff copies nothing, so the recipient
+must be on the donor's nodes. Shards reach other nodes in a *carrier*: a temporary group that starts with the donor's
 members and whose replicas then move to the target's nodes.
 """
 
@@ -111,41 +111,41 @@ def with_shard_moves(map: ShardMap, view: ClusterView, nonce: Callable[[], str])
     """Advance every route by one step, and cancel the routes that cannot finish."""
     if awaits_logs(map) or view.memory.lost_groups:
         return map
-    for (giver, target), shards in map.routes.items():
-        if giver == target or obstacle(giver, target, map, view):
+    for (donor, target), shards in map.routes.items():
+        if donor == target or obstacle(donor, target, map, view):
             map = with_shards([s for s in shards if not s.taker], map, to="")
     for group in map.groups.values():
         if group.carries and not _has_to_carry(group, group.carries, map):
             map = with_record(replace(group, carries=None, move=None), map)
-    # Reserve both groups while the taker opens an epoch. Otherwise routes could outbid each other's epochs forever.
+    # Reserve both groups while the recipient opens an epoch. Otherwise routes could outbid each other's epochs forever.
     kept: set[str] = set()
-    for giver, target in map.routes:
-        carriers = (group for group in map.groups.values() if group.carries == (giver, target))
-        taker = next(carriers, map.groups.get(target))
-        if taker is not None and not kept & {giver, taker.id}:
-            map = _advance_route(map.groups[giver], taker, target, map, view, nonce)
-            if map.groups[taker.id].state is not GroupState.ACTIVE:
-                kept |= {giver, taker.id}
+    for donor, target in map.routes:
+        carriers = (group for group in map.groups.values() if group.carries == (donor, target))
+        recipient = next(carriers, map.groups.get(target))
+        if recipient is not None and not kept & {donor, recipient.id}:
+            map = _advance_route(map.groups[donor], recipient, target, map, view, nonce)
+            if map.groups[recipient.id].state is not GroupState.ACTIVE:
+                kept |= {donor, recipient.id}
     return map
 
 
-def obstacle(giver: str, target: str, map: ShardMap, view: ClusterView) -> str:
-    """Return why shards cannot move from the giver to the target, or "" if they can."""
+def obstacle(donor: str, target: str, map: ShardMap, view: ClusterView) -> str:
+    """Return why shards cannot move from the donor to the target, or "" if they can."""
     group = map.groups.get(target)
     if group is None or group.carries:
         return f"group {target} is gone or is a temporary carrier"
     if roles.is_stopped(group, view):
         return f"group {target} has stopped"
-    lacking = [m.node for m in group.members if m not in map.groups[giver].members]
+    lacking = [m.node for m in group.members if m not in map.groups[donor].members]
     unfit = [node for node in lacking if not roles.can_take(node, map, view)]
     if unfit and _is_steady(group, map, view):
         return f"node {unfit[0]} of group {target} is full, is being drained or has a wrong clock"
     return ""
 
 
-def can_hand_off(giver: Group, taker: Group) -> bool:
-    """Check H1: the part exists only on the giver's disks."""
-    return all(member in giver.members for member in taker.members)
+def can_hand_off(donor: Group, recipient: Group) -> bool:
+    """Check H1: the part exists only on the donor's disks."""
+    return all(member in donor.members for member in recipient.members)
 
 
 def is_free(group: Group, map: ShardMap) -> bool:
@@ -172,40 +172,40 @@ def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool
 
 
 def _advance_route(
-    giver: Group, taker: Group, target: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
+    donor: Group, recipient: Group, target: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
 ) -> ShardMap:
-    if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
+    if not all(is_free(group, map) and _is_steady(group, map, view) for group in (donor, recipient)):
         return map
-    if can_hand_off(giver, taker):
-        if len(taker.members) < roles.copies_to_keep(map.routes[giver.id, target], taker, map):
+    if can_hand_off(donor, recipient):
+        if len(recipient.members) < roles.copies_to_keep(map.routes[donor.id, target], recipient, map):
             return map
-        if is_epoch_above(taker, giver.epoch):
-            return _begin_handoff(map.routes[giver.id, target], taker, map)
-        same = Roles(taker.members, taker.primary)
-        return with_record(roles.reconfigured(taker, same, roles.next_epoch(map, view), nonce()), map)
-    if taker.carries:
+        if is_epoch_above(recipient, donor.epoch):
+            return _begin_handoff(map.routes[donor.id, target], recipient, map)
+        same = Roles(recipient.members, recipient.primary)
+        return with_record(roles.reconfigured(recipient, same, roles.next_epoch(map, view), nonce()), map)
+    if recipient.carries:
         return map  # the carrier has left with other shards; wait for the next one
-    if giver.carries and giver.carries[1] == target:
-        return _advance_carrier(giver, taker, map)
+    if donor.carries and donor.carries[1] == target:
+        return _advance_carrier(donor, recipient, map)
     ids = (f"t{number}" for number in count(roles.next_epoch(map, view)))
     id = next(id for id in ids if id not in map.groups and id not in map.shards)
     # Prefer a primary that is also in the target, to save a change of primary.
-    leaders = [m.node for m in roles.beside_primary(giver, map) if m in taker.members] or [giver.primary]
-    map = with_group(id, Roles(giver.members, leaders[0]), giver.factor, map, view, nonce)
-    return with_record(replace(map.groups[id], carries=(giver.id, target)), map)
+    leaders = [m.node for m in roles.beside_primary(donor, map) if m in recipient.members] or [donor.primary]
+    map = with_group(id, Roles(donor.members, leaders[0]), donor.factor, map, view, nonce)
+    return with_record(replace(map.groups[id], carries=(donor.id, target)), map)
 
 
-def _begin_handoff(shards: list[Shard], taker: Group, map: ShardMap) -> ShardMap:
-    giver = map.groups[shards[0].group]
-    assert can_hand_off(giver, taker), "H1: the taker is on the giver's nodes"
-    assert is_epoch_above(taker, giver.epoch), "H1: the taker has the higher epoch"
+def _begin_handoff(shards: list[Shard], recipient: Group, map: ShardMap) -> ShardMap:
+    donor = map.groups[shards[0].group]
+    assert can_hand_off(donor, recipient), "H1: the recipient is on the donor's nodes"
+    assert is_epoch_above(recipient, donor.epoch), "H1: the recipient has the higher epoch"
     number = map.last_epoch + 1
     return with_shards(
         shards,
         replace(map, last_epoch=number),
         state=ShardState.MOVING,
         since=map.map_version + 1,
-        taker=taker.id,
+        taker=recipient.id,
         number=number,
     )
 
@@ -250,19 +250,19 @@ class HandoffDriver:
                 self._drive(progress, map.groups[first.group], map.groups[first.taker], map)
         return min(self._retry_at_ns.values(), default=NEVER_NS)
 
-    def _drive(self, progress: HandoffProgress, giver: Group, taker: Group, map: ShardMap) -> None:
+    def _drive(self, progress: HandoffProgress, donor: Group, recipient: Group, map: ShardMap) -> None:
         # Order the loss only when the gain can follow, so that the keys stay available until then.
-        is_ready = self._is_served(taker) and not progress.needs_epoch(giver, taker)
+        is_ready = self._is_served(recipient) and not progress.needs_epoch(donor, recipient)
         has_to_lose = is_ready and progress.loss is None
-        if giver.recovered > progress.ordered.number:
+        if donor.recovered > progress.ordered.number:
             # The recovered log may lack the loss, and would then accept writes that the part lacks.
-            has_to_lose = not progress.has_giver_replied
-        if has_to_lose and self._is_served(giver):
-            self._order(progress, giver, progress.ordered, map)
-        if is_ready and progress.loss is not None and progress.may_gain(taker):
-            self._order(progress, taker, progress.part_for(taker) or progress.loss, map)
-        asked = taker.members
-        if progress.is_overdue or not self._is_served(giver):
+            has_to_lose = not progress.has_donor_replied
+        if has_to_lose and self._is_served(donor):
+            self._order(progress, donor, progress.ordered, map)
+        if is_ready and progress.loss is not None and progress.may_gain(recipient):
+            self._order(progress, recipient, progress.part_for(recipient) or progress.loss, map)
+        asked = recipient.members
+        if progress.is_overdue or not self._is_served(donor):
             asked = tuple(Member(id, node.incarnation) for id, node in sorted(map.nodes.items()))
         for member in filter(self._view.is_up, asked):
             number = progress.ordered.number
@@ -281,16 +281,16 @@ class HandoffDriver:
         return is_due
 
     def _order(self, progress: HandoffProgress, group: Group, handed: Handoff, map: ShardMap) -> None:
-        if group.id != handed.giver:
+        if group.id != handed.donor:
             assert progress.may_gain(group), "H4: the primary and a majority have the part"
             assert is_epoch_above(group, handed.epoch), "H5: the gain has the higher epoch"
         if self._claim_send((handed.number, group.epoch, group.id)):
-            lose = handed.ranges if group.id == handed.giver else NO_TOKENS
+            lose = handed.ranges if group.id == handed.donor else NO_TOKENS
             order = order_of(group, map, lose, handed.ranges - lose, handed)
             self._ask(group.primary, order, bind(self._on_reply, progress, group))
 
     def _on_reply(self, progress: HandoffProgress, group: Group, reply: RangesChanged | Refused) -> None:
-        number, is_gain = progress.ordered.number, group.id == progress.ordered.taker
+        number, is_gain = progress.ordered.number, group.id == progress.ordered.recipient
         if isinstance(reply, Refused):
             self._retry_at_ns[number, group.epoch, group.id] = self._now_ns() + REFUSAL_RETRY_NS
             # A node that has restarted may have lost its part.
@@ -299,7 +299,7 @@ class HandoffDriver:
                 self._retry_at_ns.pop((number, member), None)
         elif progress.is_about(reply.handed):
             progress.note_loss(reply.handed, self._now_ns())
-            progress.has_giver_replied |= not is_gain
+            progress.has_donor_replied |= not is_gain
             progress.is_gained |= is_gain
 
     def _on_part(
@@ -316,15 +316,15 @@ class HandoffDriver:
 
 
 def with_finished_handoffs(map: ShardMap, view: ClusterView) -> ShardMap:
-    """Assign moving shards to their taker once it has committed the gain, or once the part is lost."""
+    """Assign moving shards to their recipient once it has committed the gain, or once the part is lost."""
     for shards in handoffs(map):
         progress = view.work.handoff(shards[0].group, map)
         if progress and has_arrived(progress):
             if roles.has_kept_copies(map.groups[shards[0].taker], map):
-                map = _with_taker(shards, map, AT_REST)
+                map = _with_recipient(shards, map, AT_REST)
         elif progress and _is_part_lost(progress, map, view):
             empty = {"state": ShardState.NEW, "since": map.map_version + 1}
-            map = _with_taker(shards, map, AT_REST | empty)
+            map = _with_recipient(shards, map, AT_REST | empty)
     return map
 
 
@@ -341,17 +341,17 @@ def has_arrived(progress: HandoffProgress) -> bool:
 
 def _is_part_lost(progress: HandoffProgress, map: ShardMap, view: ClusterView) -> bool:
     """Return whether an operator has declared disks of either group lost, and no remaining node has the part."""
-    number, giver, taker, *_ = progress.ordered
-    if max(map.groups[giver].begun, map.groups[taker].begun) <= number:
+    number, donor, recipient, *_ = progress.ordered
+    if max(map.groups[donor].begun, map.groups[recipient].begun) <= number:
         return False
     disks = [Member(id, node.incarnation) for id, node in map.nodes.items() if id not in view.down]
-    disks += [*map.groups[giver].members, *map.groups[taker].members]
+    disks += [*map.groups[donor].members, *map.groups[recipient].members]
     return all(disk in progress.parts and not progress.parts[disk] for disk in disks)
 
 
-def _with_taker(shards: list[Shard], map: ShardMap, fields: dict[str, Any]) -> ShardMap:
-    giver, taker = map.groups[shards[0].group], shards[0].taker
-    if giver.recovered > shards[0].number:  # its log may predate the loss
-        map = with_record(replace(giver, reconcile="map"), map)
-    shards = [replace(shard, to="") if shard.to == taker else shard for shard in shards]
-    return with_shards(shards, map, group=taker, **fields)
+def _with_recipient(shards: list[Shard], map: ShardMap, fields: dict[str, Any]) -> ShardMap:
+    donor, recipient = map.groups[shards[0].group], shards[0].taker
+    if donor.recovered > shards[0].number:  # its log may predate the loss
+        map = with_record(replace(donor, reconcile="map"), map)
+    shards = [replace(shard, to="") if shard.to == recipient else shard for shard in shards]
+    return with_shards(shards, map, group=recipient, **fields)

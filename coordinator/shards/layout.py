@@ -309,13 +309,13 @@ def same_shard(shard: Shard, map: ShardMap) -> list[Shard]:
 
 
 def _without_group(id: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
-    """Remove a stopped group. If it is a taker, replace it with an empty group that gains the part instead."""
+    """Remove a stopped group. If it is a recipient, replace it with an empty group that gains the part instead."""
     map = without_records(map.shards_of(id), map, view)
     map = with_shards([shard for shard in map.shards.values() if shard.to == id], map, to="")
     if id not in map.moving:
         return replace(map, groups={name: g for name, g in map.groups.items() if name != id})
-    giver = map.groups[map.moving[id][0].group]
-    return with_group(id, Roles(giver.members, giver.primary), giver.factor, map, view, nonce)
+    donor = map.groups[map.moving[id][0].group]
+    return with_group(id, Roles(donor.members, donor.primary), donor.factor, map, view, nonce)
 
 
 class Deletion:
@@ -372,7 +372,7 @@ class Deletion:
             return map
         if shards:
             self._check(shards, map)
-            # The giver is abandoned, but the taker may already have gained the range.
+            # The donor is abandoned, but the recipient may already have gained the range.
             shards = [replace(shard, group=shard.taker or shard.group) for shard in shards]
             deleted = {"state": ShardState.DELETED, "since": map.map_version + 1, "to": ""}
             map = with_shards(shards, map, **AT_REST | deleted)
@@ -380,7 +380,7 @@ class Deletion:
         if keyspace is not None and not keyspace.is_deleted:
             map = replace(map, keyspaces={**map.keyspaces, self._keyspace: replace(keyspace, is_deleted=True)})
         for id in self._given_up(map):
-            # A taker may have the only copy of a moving shard, so it goes only if the operator names it.
+            # A recipient may have the only copy of a moving shard, so it goes only if the operator names it.
             may_go = id == self._group or id not in map.moving
             if may_go and all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
                 map = _without_group(id, map, view, nonce)

@@ -214,7 +214,7 @@ def without_unused(map: ShardMap, view: ClusterView) -> ShardMap:
     was = tuple([w for w in map.was if w.until_ms > now_ms and w.group in map.groups])
     map = map if was == map.was else replace(map, was=was)
     keyspaces = {name: k for name, k in map.keyspaces.items() if not k.is_deleted or map.ordered(name)}
-    # After a restore, a group that looks empty may turn out to be the taker of a handoff.
+    # After a restore, a group that looks empty may turn out to be the recipient of a handoff.
     named = {*map.groups} if awaits_logs(map) else named_groups(map)
     groups = {id: group for id, group in map.groups.items() if id in named}
     if (keyspaces, groups) == (map.keyspaces, map.groups):

@@ -50,15 +50,15 @@ PAGE_BYTES = 6 * KEY_BYTES_MAX
 
 
 class _Leg(NamedTuple):
-    """The segments of one group. Those of a moving shard are a leg of their own, which the `taker` may have by now."""
+    """The segments of one group. Those of a moving shard are a leg of their own, which `recipient` may have by now."""
 
     group: str
-    taker: str
+    recipient: str
     segments: tuple[Segment, ...]
 
     @property
     def name(self) -> str:
-        return f"{self.group}/{self.taker}/{self.segments[0].point is None}"
+        return f"{self.group}/{self.recipient}/{self.segments[0].point is None}"
 
 
 @dataclass(slots=True, eq=False)
@@ -184,8 +184,8 @@ class Watches:
     def _read_leg(self, poll: _Poll) -> None:
         node, request, leg = self._node, poll.request, poll.legs[0]
         failures = poll.failures[leg.name]
-        is_taken = bool(leg.taker) and failures // 2 % 2 == 1
-        group = node.map.groups.get(leg.taker if is_taken else leg.group)
+        is_taken = bool(leg.recipient) and failures // 2 % 2 == 1
+        group = node.map.groups.get(leg.recipient if is_taken else leg.group)
         if group is None:
             self._fail(poll, f"group {leg.group} is gone")
             return
@@ -434,7 +434,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     cursor = cursor.replaced(gaps) if gaps else cursor
     if is_deleted:
         raise _too_old(RECREATED, cursor)
-    return cursor, [_Leg(group, taker, (*own,)) for (group, taker, _), own in owned.items()]
+    return cursor, [_Leg(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
 
 
 def _is_answer_to(read: Read, segments: list[Segment]) -> bool:

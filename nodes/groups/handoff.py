@@ -1,8 +1,8 @@
 """Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Handoff").
 
-An order without a handoff creates or deletes shards. In a handoff the giver's primary logs the loss, and each of
-its replicas flushes the lost rows into a part. The taker's primary logs the gain once the members have that part, and
-each of its replicas adopts the part in a flush. H1–H9 are in docs/invariants.md.
+An order without a handoff creates or deletes shards. In a handoff the donor's primary logs the loss, and each of
+its replicas flushes the lost rows into a part. The recipient's primary logs the gain once the members have that part,
+and each of its replicas adopts the part in a flush. H1–H9 are in docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
 POLL_NS = 5 * MILLISECOND_NS
-"""Interval at which a giver checks whether the transactions in a range are settled."""
+"""Interval at which a donor checks whether the transactions in a range are settled."""
 FLUSH_WAIT_NS_MAX = 300 * MILLISECOND_NS
-"""Longest time that a giver allows for the flushes of other replicas."""
+"""Longest time that a donor allows for the flushes of other replicas."""
 PART_WAIT_NS = 500 * MILLISECOND_NS
 """Timeout of a `part` request."""
 SAVE_RETRY_NS = 10 * SECOND_NS
@@ -140,14 +140,14 @@ class Handoffs(TimedComponent):
         handed = change.handoff
         if not handed.number:
             return ""
-        group = handed.giver if change.lose else handed.taker
+        group = handed.donor if change.lose else handed.recipient
         if replica.id != group or handed.number > self._node.map.last_epoch:
             return "no map has ordered this handoff"
         if change.lose - replica.store.ranges.end and replica.log.group.recovered < handed.number:
             return "the log does not have the range"
         return self._obstacle_to_gain(replica, handed) if change.gain else ""
 
-    # ---- the giver: flush, close the range, wait for transactions, log the loss ----
+    # ---- the donor: flush, close the range, wait for transactions, log the loss ----
 
     def _prepare_loss(self, replica: Replica, order: _Order, handed: Handoff) -> None:
         loss = self._losses.get(replica.id)
@@ -159,7 +159,7 @@ class Handoffs(TimedComponent):
             loss.orders.append(order)
 
     def _on_flushed(self, loss: _PendingLoss, since_ns: int) -> None:
-        # The keys would also wait for the flushes of the taker and of other nodes. Allow those twice as long.
+        # The keys would also wait for the flushes of the recipient and of other nodes. Allow those twice as long.
         now_ns = self._node.now_ns
         loss.close_ns = now_ns + min(2 * (now_ns - since_ns), FLUSH_WAIT_NS_MAX)
         self.timers.start("give", now_ns)
@@ -199,7 +199,7 @@ class Handoffs(TimedComponent):
         tokens += [key for _, batch in held.holds.values() for key in batch.keys]
         return any(map(ranges.has, tokens))
 
-    # ---- the taker ----
+    # ---- the recipient ----
 
     def on_part_request(self, request: AwaitPart, reply: Reply[PartStored]) -> None:
         """Queue a request that `end_turn` replies to once this node has the part (H4)."""
@@ -214,7 +214,7 @@ class Handoffs(TimedComponent):
             return
         logged = [(r.id, r.store.ranges.handed) for r in node.replicas.values()]
         arrived = {mark.handed.number: mark.handed for mark in node.parts.values()}
-        arrived |= {handed.number: handed for id, handed in logged if handed.taker == id}
+        arrived |= {handed.number: handed for id, handed in logged if handed.recipient == id}
         requests, self.part_requests = self.part_requests, []
         for number, deadline_ns, reply in requests:
             if number in arrived:
@@ -255,8 +255,8 @@ class Handoffs(TimedComponent):
         ]
 
     def _is_needed(self, handed: Handoff, map: ShardMap) -> bool:
-        """Return whether the local replica of the taker has yet to adopt the part (H7)."""
-        replica, group = self._node.replicas.try_use(handed.taker), map.groups.get(handed.taker)
+        """Return whether the local replica of the recipient has yet to adopt the part (H7)."""
+        replica, group = self._node.replicas.try_use(handed.recipient), map.groups.get(handed.recipient)
         if replica is None or replica.store.flusher.mark.handed.number >= handed.number:
             return False
         logged = [part_gained_by(item.entry) for item in replica.log.tail.entries]
@@ -284,7 +284,7 @@ class Handoffs(TimedComponent):
         owned = node.map.ranges_of(node.map.shards_of(group.id))
         for missed in sorted([mark.handed for mark in node.parts.values()]):
             if (
-                missed.taker == group.id
+                missed.recipient == group.id
                 and missed.number > max(ranges.last_number, group.created)
                 and missed.epoch < replica.log.epoch
                 and missed.ranges & owned
@@ -327,7 +327,7 @@ def _lose_stale_rows(replica: Replica, gain: RangesChange) -> None:
 
 
 def check_given(group: Group, batch: Batch, map: ShardMap) -> None:
-    """Raise WrongShard for keys whose loss a recovered giver may have forgotten: the part would miss new writes."""
+    """Raise WrongShard for keys whose loss a recovered donor may have forgotten: the part would miss new writes."""
     moving = map.moving.get(group.id, [])
     given = map.ranges_of([s for s in moving if s.group == group.id and s.number < group.recovered])
     if given and ABORT not in batch.kinds and any([given.has(key) for key in batch.keys]):
@@ -338,7 +338,7 @@ def _has_ended(handed: Handoff, map: ShardMap) -> bool:
     # A restored map may not know a handoff until it is reconciled with the logs (R10).
     if handed.number > map.last_epoch or any(g.reconcile == "log" for g in map.groups.values()):
         return False
-    if handed.taker not in map.groups and not map.has_deleted(handed.taker, handed.number):
+    if handed.recipient not in map.groups and not map.has_deleted(handed.recipient, handed.number):
         return False
     return all(shard.number != handed.number for shard in map.changing)
 

@@ -149,7 +149,7 @@ class Snapshots(TimedComponent):
         table, chunk, cursor = read
         if not part:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
-        given = [name for name in parts if parts[name].handed.giver == replica.id]
+        given = [name for name in parts if parts[name].handed.donor == replica.id]
         reply(SnapshotChunk(WireMark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
 
     # ---- the learner writes it ----
@@ -167,7 +167,7 @@ class Snapshots(TimedComponent):
             return
         self.timers.stop(group)
         transfer.request_number += 1
-        if isinstance(reply, Trimmed):  # the part's gain is committed, so snapshots of the taker contain its rows
+        if isinstance(reply, Trimmed):  # the part's gain is committed, so snapshots of the recipient contain its rows
             self._queue(transfer, Drop(transfer.part), self._next_part)
             return
         self._on_chunk(transfer, mark_of(structs.asdict(reply.mark)), reply)

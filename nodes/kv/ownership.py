@@ -134,7 +134,7 @@ def part_gained_by(entry: LogEntry) -> str:
 
 
 def inherited_expirations(part: Mark) -> tuple[Ended, ...]:
-    """Return the bounds that keep a part's expired records expired, even if the taker's log time lags."""
+    """Return the bounds that keep a part's expired records expired, even if the recipient's log time lags."""
     before = [past._replace(ranges=past.ranges & part.ranges) for past in part.set_back]
     return (*[p for p in before if p.ranges], Ended(part.epoch + 1, part.time_ms, part.ranges))
 
@@ -157,7 +157,7 @@ def changed_origins(
 ) -> tuple[Origin, ...]:
     """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
     gained = change.gain - before.ranges
-    # The ranges of a part stay until the next change, because the part's mark is a copy of the giver's.
+    # The ranges of a part stay until the next change, because the part's mark is a copy of the donor's.
     origins = clipped_origins(before.origins, before.ranges if change.handoff.number else before.ranges - change.lose)
     if part is not None:
         left = part.epoch, part.last

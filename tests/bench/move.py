@@ -54,10 +54,10 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
         try:
             await events.listen(bus, cluster.connection.root)
             for i in range(1 if is_far else plan.rounds):
-                giver, taker = _GROUPS[i % 2], _GROUPS[1 - i % 2]
-                setup.note(f"moving the shard from {giver} to {taker}")
+                donor, recipient = _GROUPS[i % 2], _GROUPS[1 - i % 2]
+                setup.note(f"moving the shard from {donor} to {recipient}")
                 events.learners.clear()
-                rounds.append(await _round(db, plan, data, giver, taker, partial(db.move_shard, _SHARD, taker)))
+                rounds.append(await _round(db, plan, data, donor, recipient, partial(db.move_shard, _SHARD, recipient)))
                 rounds[-1] |= await _phases(db)
                 rounds[-1]["bytes copied between nodes"] = size * len(events.learners), None
         finally:
@@ -68,7 +68,7 @@ async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False)
 
 async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
     """Copy a replica of a group to a spare node: in each round alone, and then beside writers. Raises ClusterError."""
-    data, (giver, taker), rounds = plan.data(), _GROUPS, []
+    data, (donor, recipient), rounds = plan.data(), _GROUPS, []
     async with private_cluster(setup.folder, max(setup.nodes, 3) + 1) as (cluster, db):
         await _lay_out(db, is_far=False)
         setup.note(f"loading {plan.keys:,} keys")
@@ -89,13 +89,13 @@ async def measure_copy(plan: Experiment, setup: Setup) -> Rows:
             copy, began_ns = await next_copy(), monotonic_ns()
             await copy()
             alone = plan.keys / ((monotonic_ns() - began_ns) / 1e9)
-            rounds.append(await _round(db, plan, data, giver, taker, await next_copy()))
+            rounds.append(await _round(db, plan, data, donor, recipient, await next_copy()))
             rounds[-1]["keys/s without writers"] = alone, None
     return [_row(name, [figures[name] for figures in rounds]) for name in rounds[0]]
 
 
 async def _lay_out(db: Client, is_far: bool) -> None:
-    """Create both groups. A new keyspace puts its group on the emptiest nodes; a move reuses the giver's nodes."""
+    """Create both groups. A new keyspace puts its group on the emptiest nodes; a move reuses the donor's nodes."""
     first, second = _GROUPS
     await db.create_keyspace(_MOVING, group=first)
     await db.create_keyspace(first, group=first)
@@ -105,7 +105,7 @@ async def _lay_out(db: Client, is_far: bool) -> None:
 
 
 async def _round(
-    db: Client, plan: Experiment, data: Data, giver: str, taker: str, move: Callable[[], Awaitable[object]]
+    db: Client, plan: Experiment, data: Data, donor: str, recipient: str, move: Callable[[], Awaitable[object]]
 ) -> Figures:
     async with writing(db, data, (_MOVING, *_GROUPS)) as writes:
         await asyncio.sleep(plan.timing.warmup_s)
@@ -123,9 +123,9 @@ async def _round(
 
     return {
         "longest write of the shard, ms": latencies_ms(100, _MOVING),
-        "longest other write of the giver, ms": latencies_ms(100, giver),
-        "longest write of the taker, ms": latencies_ms(100, taker),
-        "p99 of other writes, ms": latencies_ms(99, giver, taker),
+        "longest other write of the donor, ms": latencies_ms(100, donor),
+        "longest write of the recipient, ms": latencies_ms(100, recipient),
+        "p99 of other writes, ms": latencies_ms(99, donor, recipient),
         "keys/s": (plan.keys / ((windows[0][1] - ordered_ns) / 1e9 - _AFTER_S), None),
     }
 

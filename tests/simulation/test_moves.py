@@ -9,11 +9,11 @@ import pytest
 
 from bus_kv.core.timers import NEVER_NS
 from tests.simulation.planted.moves import (
+    donor_leaves_too_soon,
     ended_before_the_gain,
     gain_in_an_older_epoch,
     gain_with_one_part,
     gain_without_the_part,
-    giver_leaves_too_soon,
     loss_does_not_wait_for_decisions,
     loss_does_not_wait_for_holds,
     moved_again_during_a_handoff,
@@ -213,7 +213,7 @@ def recover_from_n3(stage: Move) -> None:
 
 
 @pytest.mark.slow
-def test_a_recovered_taker_that_has_missed_the_gain_takes_its_part() -> None:
+def test_a_recovered_recipient_that_has_missed_the_gain_takes_its_part() -> None:
     stage = Move()
     stage.lead("n1")
     stage.is_lost = entries_of("g2", "n3")
@@ -223,7 +223,7 @@ def test_a_recovered_taker_that_has_missed_the_gain_takes_its_part() -> None:
     assert stage.value() == b"first"
 
 
-def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recovered_donor_that_has_missed_the_loss_saves_its_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """These records are the last copy of the shard."""
     saved: list[bytes] = []
 
@@ -242,8 +242,8 @@ def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(monkeypatc
 
 
 @pytest.mark.slow
-def test_a_recovered_giver_that_has_missed_the_loss_takes_no_writes_of_the_shard() -> None:
-    """Such writes would be missing from the part that the taker gains."""
+def test_a_recovered_donor_that_has_missed_the_loss_takes_no_writes_of_the_shard() -> None:
+    """Such writes would be missing from the part that the recipient gains."""
     stage = Move()
     cluster, disaster = stage.cluster, Disaster(stage.cluster, stage.faults)
     stage.lead("n1")
@@ -321,7 +321,7 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     parts_dropped_at_the_end: (test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
     snapshots_without_parts: (test_a_part_outlasts_all_disks_on_which_it_was_made, "waiting for the end of the move"),
     snapshot_spans_a_handoff: (test_a_range_is_lost_while_a_learner_copies_its_group, "not what the log says"),
-    giver_leaves_too_soon: (test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
+    donor_leaves_too_soon: (test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
     request_ids_stay_behind: (to_and_fro, "applied twice"),
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
     ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     [
         (old_records_under_a_new_version, "R11"),
         (refused_from_the_commit_only, "R11"),
-        (the_map_decides, "R11|over rows of the taker"),
+        (the_map_decides, "R11|over rows of the recipient"),
         (free_before_it_is_lost, "R11"),
         (ok_before_it_is_gained, "R11"),
         (deleted_rows_stay, "flush|linearizability"),

@@ -72,7 +72,7 @@ def purged_values_are_told(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(changes, "without_purged", lambda rows, _purges: rows)
 
 
-def gain_skips_the_giver(patch: pytest.MonkeyPatch) -> None:
+def gain_skips_the_donor(patch: pytest.MonkeyPatch) -> None:
     """A cursor continues at the gain although it has not reached the loss."""
 
     def origins(*arguments: Any) -> Any:
@@ -121,7 +121,7 @@ def refused_write_is_told(patch: pytest.MonkeyPatch) -> None:
     [
         page_at_an_earlier_position,
         buffer_across_a_gain,
-        gain_skips_the_giver,
+        gain_skips_the_donor,
         recreation_is_not_noticed,
         waiter_overlooks_a_change,
         refused_write_is_told,

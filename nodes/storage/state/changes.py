@@ -76,8 +76,8 @@ def read_forgotten(db: DuckDBPyConnection, ranges: Ranges) -> list[Forgotten]:
 def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: dict[str, int]) -> None:
     """Record the newest version of the oplog rows that meet a condition, before they are deleted.
 
-    There is one record per origin and keyspace. Versions of different origins do not order their rows by age: a taker's
-    rows from before a handoff have higher versions than the giver's newest.
+    There is one record per origin and keyspace. Versions of different origins do not order their rows by age: a
+    recipient's rows from before a handoff have higher versions than the donor's newest.
     """
     before = [*map(Forgotten._make, db.execute("FROM state.forgotten").fetchall())]
     after: set[Forgotten] = set()

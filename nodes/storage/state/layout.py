@@ -162,9 +162,9 @@ class Layout:
         return layout.with_owner(part, heir)
 
     def taken(self, name: str, part: str, last: Position) -> Layout:
-        taker, given = self.owners[name], self.owners[part]
-        assert not taker.ranges & given.ranges, "H5: a log gains only what it does not have"
-        return self._without(part).with_owner(name, _heir(taker, given, given.spaces, last))
+        recipient, given = self.owners[name], self.owners[part]
+        assert not recipient.ranges & given.ranges, "H5: a log gains only what it does not have"
+        return self._without(part).with_owner(name, _heir(recipient, given, given.spaces, last))
 
     def purged(self, space: int, ranges: Ranges) -> Layout:
         """Mark dead tokens as free. Remove the space if it has no owners."""

@@ -189,7 +189,7 @@ def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPy
 
 
 def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:
-    """Copy inherited floors in one statement, so that no heir gets floors that its giver inherited later."""
+    """Copy inherited floors in one statement, so that no heir gets floors that its donor inherited later."""
     pairs = [(owner.number, n) for owner in layout.owners.values() for n in owner.floors]
     if pairs:
         floors = (

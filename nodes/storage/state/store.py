@@ -420,7 +420,7 @@ class StateStore:
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
-            assert file.marks.get(handed.part, disk.Mark()).last, "H5: the taker has the whole part"
+            assert file.marks.get(handed.part, disk.Mark()).last, "H5: the recipient has the whole part"
             ranges -= handed.ranges
             with file.cursor() as cursor:
                 self._taken_clients = {handed.part: clients_of(cursor, file.scopes[handed.part])}

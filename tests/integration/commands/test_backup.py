@@ -284,8 +284,8 @@ async def test_a_restore_outlasts_a_move_and_the_death_of_a_primary(
             reply = await call(verb, fields, **options)
             if verb == "import" and next(sent) == 2:
                 (shard,) = [s for s in (await db.map()).shards if s.keyspace == fields["keyspace"]]
-                await db.move_shard(shard.id, "taker")
-                (group,) = [g for g in (await db.map()).groups if g.id == "taker"]
+                await db.move_shard(shard.id, "recipient")
+                (group,) = [g for g in (await db.map()).groups if g.id == "recipient"]
                 await call(verb, fields)
                 cluster.kill(group.primary)
                 raise OutcomeUnknown("the reply was lost")

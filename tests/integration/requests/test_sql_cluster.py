@@ -384,8 +384,8 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str,
             checking = group.create_task(check())
             await cluster.admin("split", shard="s2", at="l")
             [new] = [s.id for s in (await db.map()).shards if s.start == b"l"]
-            for shard, taker in ((new, "g1"), ("s2", "g3"), (new, "g2"), ("s2", "g2")):
-                await db.move_shard(shard, taker)
+            for shard, recipient in ((new, "g1"), ("s2", "g3"), (new, "g2"), ("s2", "g2")):
+                await db.move_shard(shard, recipient)
                 await progress()
             await cluster.admin("merge", left="s2", right=new)
             victim = await cluster.primary("s2")

@@ -79,7 +79,7 @@ def snapshot_spans_a_handoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "_spans_handoff", lambda *_: False)
 
 
-def giver_leaves_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def donor_leaves_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group leaves the map before its last range has been handed over."""
 
     def named_groups(map: ShardMap) -> set[str]:
@@ -105,7 +105,7 @@ def gain_in_an_older_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ended_before_the_gain(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The map gives a shard to its taker once the giver has lost it."""
+    """The map gives a shard to its recipient once the donor has lost it."""
     monkeypatch.setattr(handoff, "has_arrived", lambda known: known.loss is not None)
 
 

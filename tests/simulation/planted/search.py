@@ -36,7 +36,7 @@ FIRST = {
     "failed_condition_repeated_as_a_conflict": 2,
     "free_before_it_is_lost": 3,
     "freshness_taken_from_the_arrival": 41,
-    "gain_skips_the_giver": 2,
+    "gain_skips_the_donor": 2,
     "history_does_not_wait": 4,
     "holds_do_not_block_writes": 10,
     "holds_lost_in_a_restart": 63,

@@ -359,7 +359,7 @@ class Cluster:
             (node, name)
             for node, disk in disks.items()
             for name, mark in disk.state.parts.items()
-            if not self._is_dismissed(node, mark.handed.taker)
+            if not self._is_dismissed(node, mark.handed.recipient)
         ]
 
     def _is_dismissed(self, node: str, id: str) -> bool:

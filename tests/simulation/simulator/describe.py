@@ -107,8 +107,8 @@ def _text(key: bytes) -> str:
 
 
 def _change(change: Any) -> str:
-    version, lose, gain, (number, giver, taker, *_) = change
-    handed = f" (handoff {number} from {giver} to {taker})" if number else ""
+    version, lose, gain, (number, donor, recipient, *_) = change
+    handed = f" (handoff {number} from {donor} to {recipient})" if number else ""
     return f"by map {version} lose {[*lose]}, gain {[*gain]}{handed}"
 
 

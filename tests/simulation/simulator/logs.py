@@ -72,7 +72,7 @@ class Logs:
         """All tokens that were ever deleted."""
         self.deletions = self.handoffs = 0
         self.parts: dict[Handoff, Part] = {}
-        """Parts that a giver has lost and no taker has gained yet."""
+        """Parts that a donor has lost and no recipient has gained yet."""
         self.groups = {
             name: Replay(self, cluster.log(LogEnd(name[0], *end), self._entries)) for name, end in cluster.ends.items()
         }
@@ -103,14 +103,14 @@ class Logs:
         later = [decode_entry(row.body).time_ms for row in own if (row.epoch, row.last) >= position]
         return bool(later) and (self.written[version].expires_by(position) or later[0] + 1) <= later[0]
 
-    def check_free(self, taker: Replay, ranges: Ranges) -> None:
+    def check_free(self, recipient: Replay, ranges: Ranges) -> None:
         """Check that no other group owns or has deleted these tokens. No run outlasts the request ids (H8)."""
         if self.cluster.store.recovered:
             return
-        taken = [own.claimed for own in self.groups.values() if own is not taker]
+        taken = [own.claimed for own in self.groups.values() if own is not recipient]
         for other in taken + [handed.ranges for handed in self.parts]:
             if both := ranges & other & self.cluster.used_tokens:
-                raise Violation(f"H8: {taker.rows[0].group} gains {both}, which is another group's")
+                raise Violation(f"H8: {recipient.rows[0].group} gains {both}, which is another group's")
 
     def take(self, handed: Handoff, entry: LogEntry, committed_ns: int) -> Part:
         if entry.epoch <= handed.epoch:
@@ -124,7 +124,7 @@ class Logs:
         return part
 
     def _follow_abandoned(self, handed: Handoff) -> None:
-        """Replay the abandoned log of a giver that was recovered from a replica without the loss."""
+        """Replay the abandoned log of a donor that was recovered from a replica without the loss."""
         end = max(end for end in self._entries if end.epoch == handed.epoch)
         replay = Replay(self, self.cluster.log(end, self._entries))
         for row in replay.rows:

@@ -88,7 +88,7 @@ class Group:
         self._walk: tuple[int, Ranges, dict[bytes, Record]] = (1, Ranges(), {})
 
     def apply(self, flush: Flush, part: Group | None = None) -> Flushed:
-        """Apply a flush and return its result. A giver's flush fills `part`, and a taker's empties it."""
+        """Apply a flush and return its result. A donor's flush fills `part`, and a recipient's empties it."""
         if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
             raise Violation(f"R11: group {flush.group} has written a key that it does not have")
         self.mark = flush.mark
@@ -124,7 +124,7 @@ class Group:
         if not part.mark.last:
             raise Violation(f"H5: {self.mark.handed} is gained without its part")
         if any(map(part.mark.ranges.has, self.rows)):
-            raise Violation(f"H5: {self.mark.handed} is gained over rows of the taker")
+            raise Violation(f"H5: {self.mark.handed} is gained over rows of the recipient")
         self._add(part)
         self._count(1, part.mark.keys, part.mark.data_bytes)
         clients = [*part.clients.items()]

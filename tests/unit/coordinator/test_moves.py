@@ -142,8 +142,8 @@ class Moving(Cluster):
 
 def beside(nodes: str) -> Moving:
     """Return a cluster in which g2 is on these nodes and already has a shard."""
-    taker = a_group("g2", members=members_of(nodes))
-    return Moving(taker, LEFT, replace(RIGHT, end=b"x"), a_shard("s3", b"x", group="g2"))
+    recipient = a_group("g2", members=members_of(nodes))
+    return Moving(recipient, LEFT, replace(RIGHT, end=b"x"), a_shard("s3", b"x", group="g2"))
 
 
 # ---- on the same nodes ----
@@ -170,7 +170,7 @@ def test_two_groups_swap_shards() -> None:
     assert (cluster.logs, cluster.map.changing) == ({"g1": ABOVE, "g2": BELOW}, [])
 
 
-def test_no_loss_is_ordered_before_the_takers_epoch_is_above_the_givers() -> None:
+def test_no_loss_is_ordered_before_the_recipients_epoch_is_above_the_donors() -> None:
     moving = replace(RIGHT, state=ShardState.MOVING, taker="g2", number=3)
     cluster = Moving(a_group(epoch=4), a_group("g2", epoch=2), LEFT, moving)
     cluster.until(lambda: cluster.logs["g1"] == BELOW)
@@ -179,7 +179,7 @@ def test_no_loss_is_ordered_before_the_takers_epoch_is_above_the_givers() -> Non
 
 
 @pytest.mark.parametrize("turns", [0, 1])
-def test_another_coordinator_ends_a_handoff_whose_giver_has_stopped(turns: int) -> None:
+def test_another_coordinator_ends_a_handoff_whose_donor_has_stopped(turns: int) -> None:
     cluster = Moving()
     cluster.lose()
     for _ in range(turns):
@@ -200,7 +200,7 @@ def test_a_gain_waits_for_all_members_but_not_for_long() -> None:
 
 
 @pytest.mark.parametrize("nodes", ["n4 n1 n2", "n1 n4 n5", "n4 n5 n6"])
-def test_a_taker_whose_members_lack_the_part_gets_others(nodes: str) -> None:
+def test_a_recipient_whose_members_lack_the_part_gets_others(nodes: str) -> None:
     cluster = Moving()
     cluster.lose()
     cluster.change("g2", members=members_of(nodes), primary=nodes[:2])
@@ -231,9 +231,9 @@ def test_a_shard_moves_to_other_nodes_in_a_carrier(nodes: str) -> None:
 
 @pytest.mark.parametrize(("old", "new"), [("n1", "n4 n5 n6"), ("n1 n2 n3", "n6"), ("n1", "n1 n6")])
 def test_a_shard_reaches_a_group_of_another_factor(old: str, new: str) -> None:
-    giver = a_group(members=members_of(old), factor=len(old.split()))
+    donor = a_group(members=members_of(old), factor=len(old.split()))
     target = a_group("g2", members=members_of(new), factor=len(new.split()))
-    cluster = Moving(giver, target, LEFT, replace(RIGHT, to="g2"))
+    cluster = Moving(donor, target, LEFT, replace(RIGHT, to="g2"))
     assert (cluster.has_moved(), cluster.gains[-1].members) == (True, target.members)
     copies = [e.target for e in cluster.events if str(e.group)[0] == "t" and e.kind != "shards"]
     assert {*copies} <= {*new.split()}
@@ -354,7 +354,7 @@ def test_a_restored_map_drops_no_range_at_any_step_of_a_move(nodes: str, forgott
         assert len(cluster.gains) == (2 if "n4" in nodes else 1)
 
 
-def test_a_recovered_giver_does_not_get_back_what_it_has_lost() -> None:
+def test_a_recovered_donor_does_not_get_back_what_it_has_lost() -> None:
     cluster = Moving()
     cluster.lose()
     cluster.recover("g1")
@@ -363,7 +363,7 @@ def test_a_recovered_giver_does_not_get_back_what_it_has_lost() -> None:
     assert cluster.has_moved()
 
 
-def test_a_giver_that_is_recovered_from_before_its_loss_does_not_keep_the_range() -> None:
+def test_a_donor_that_is_recovered_from_before_its_loss_does_not_keep_the_range() -> None:
     cluster = Moving()
     cluster.lose()
     cluster.turn()
@@ -372,7 +372,7 @@ def test_a_giver_that_is_recovered_from_before_its_loss_does_not_keep_the_range(
     assert cluster.has_moved()
 
 
-def test_a_recovered_giver_does_not_serve_the_range_while_the_taker_is_down() -> None:
+def test_a_recovered_donor_does_not_serve_the_range_while_the_recipient_is_down() -> None:
     cluster = Moving()
     cluster.lose()
     cluster.change("g2", members=members_of("n6"), primary="n6")
@@ -383,7 +383,7 @@ def test_a_recovered_giver_does_not_serve_the_range_while_the_taker_is_down() ->
     assert cluster.logs["g1"] == BELOW
 
 
-def test_a_recovered_taker_keeps_what_it_has_gained() -> None:
+def test_a_recovered_recipient_keeps_what_it_has_gained() -> None:
     cluster = Moving()
     cluster.lose()
     cluster.turn()
@@ -412,20 +412,20 @@ def test_a_handoff_ends_when_one_of_its_groups_is_given_up(group: str, left: lis
         cluster.do("delete_shard", shard="s2", force=True)
     with pytest.raises(BusKVError, match="--force discards") as refusal:
         cluster.do("delete_shard", shard=group)
-    assert ("moving to it" in refusal.value.message) is (group == "g2"), "only the taker"
+    assert ("moving to it" in refusal.value.message) is (group == "g2"), "only the recipient"
     cluster.do("delete_shard", shard=group, force=True)
     assert ([*cluster.map.shards], cluster.map.changing) == (left, [])
     assert bool(cluster.gains) is bool(left)
 
 
-def test_a_stopped_taker_outlives_the_deletion_of_its_own_shards() -> None:
+def test_a_stopped_recipient_outlives_the_deletion_of_its_own_shards() -> None:
     """Its replicas may have adopted the part, and then hold the only copy of a shard that nobody has deleted."""
     cluster = Moving(a_group("g2"), LEFT, replace(RIGHT, end=b"x"), a_shard("s3", b"x", group="g2"))
     cluster.lose()
     cluster.change("g2", members=members_of("n6"), primary="n6")
     cluster.view.down.add("n6")
-    taker = cluster.map.groups["g2"]
+    recipient = cluster.map.groups["g2"]
     cluster.do("delete_shard", shard="s3", force=True)
-    assert not cluster.map.has_deleted("g2", taker.epoch)
+    assert not cluster.map.has_deleted("g2", recipient.epoch)
     cluster.do("delete_shard", shard="g2", force=True)
-    assert cluster.map.has_deleted("g2", taker.epoch)
+    assert cluster.map.has_deleted("g2", recipient.epoch)

@@ -28,7 +28,7 @@ MISSPELLINGS = [
     (
         "coordinator/shards/handoff.py",
         "bind(self._on_part, progress, member, progress.is_overdue)",
-        "bind(self._on_reply, progress, taker)",
+        "bind(self._on_reply, progress, recipient)",
     ),
     ("coordinator/admin/verbs.py", "request.by_load", "request.by_laod"),
     ("bus_kv/client/admin.py", 'group.state != "active"', 'group.state != "actve"'),

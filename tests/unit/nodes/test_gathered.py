@@ -95,12 +95,12 @@ class Primary(Alone):
         self.store.change_ranges(change)
         self.flush()
 
-    def handoff(self, taker: Primary) -> Primary:
-        number = taker.log.epoch = self.log.epoch + 1
-        handed = Handoff(number, self.store.group, taker.store.group, WHOLE, self.log.epoch)
+    def handoff(self, recipient: Primary) -> Primary:
+        number = recipient.log.epoch = self.log.epoch + 1
+        handed = Handoff(number, self.store.group, recipient.store.group, WHOLE, self.log.epoch)
         self.change(RangesChange(number, WHOLE, NO_TOKENS, handed))
-        taker.change(RangesChange(number, NO_TOKENS, WHOLE, handed))
-        return taker
+        recipient.change(RangesChange(number, NO_TOKENS, WHOLE, handed))
+        return recipient
 
 
 @pytest.fixture
@@ -156,9 +156,9 @@ def test_repeats_are_known_after_a_handoff_and_a_snapshot(
 ) -> None:
     monkeypatch.setattr(snapshot, "REMAINDERS_MAX", 0)  # each read relies on its cursor
     first = results(primary.send(column(*WRITES)))
-    taker = primary.handoff(Primary(primary.state, "g2", primary.parts))
-    assert_repeats(taker, first)
-    transfer(primary.state, other, taker.store.flusher.mark, chunk_bytes=chunk_bytes, name="g2")
+    recipient = primary.handoff(Primary(primary.state, "g2", primary.parts))
+    assert_repeats(recipient, first)
+    transfer(primary.state, other, recipient.store.flusher.mark, chunk_bytes=chunk_bytes, name="g2")
     assert_repeats(Primary(other, "g2"), first)
 
 

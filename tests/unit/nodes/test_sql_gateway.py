@@ -83,7 +83,7 @@ class Asker(Context):
         (LOW, HIGH, {"g1": ["s1"], "g2": ["s2"]}),
         ([*WHOLE], HIGH, {"g1": ["s1", "s2"]}),
     ],
-    ids=["giver", "taker", "both"],
+    ids=["donor", "recipient", "both"],
 )
 def test_a_moving_shard_is_read_once(g1: list[bytes], g2: list[bytes], scanned: Any) -> None:
     node = Asker()

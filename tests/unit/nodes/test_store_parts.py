@@ -1,4 +1,4 @@
-"""The taker's state after a handoff between two stores on one node."""
+"""The recipient's state after a handoff between two stores on one node."""
 
 from __future__ import annotations
 
@@ -69,21 +69,21 @@ class Side(Alone):
 @pytest.fixture
 def sides() -> tuple[Side, Side]:
     recovered, part = Recovered(), Group()
-    giver, taker = Side(recovered, part), Side(recovered, part)
-    giver.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE, NO_HANDOFF))
-    giver.work()
-    return giver, taker
+    donor, recipient = Side(recovered, part), Side(recovered, part)
+    donor.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE, NO_HANDOFF))
+    donor.work()
+    return donor, recipient
 
 
-def move(giver: Side, taker: Side, ranges: Ranges) -> None:
-    number = taker.log.epoch = max(giver.log.epoch, taker.log.epoch) + 1
-    handed = Handoff(number, "giver", "taker", ranges, giver.log.epoch)
-    giver.store.change_ranges(RangesChange(number, ranges, NO_TOKENS, handed))
-    giver.work()
-    taker.store.change_ranges(RangesChange(number, NO_TOKENS, ranges, handed))
-    taker.commit()
-    taker.store.flusher.hurry()
-    taker.work()
+def move(donor: Side, recipient: Side, ranges: Ranges) -> None:
+    number = recipient.log.epoch = max(donor.log.epoch, recipient.log.epoch) + 1
+    handed = Handoff(number, "donor", "recipient", ranges, donor.log.epoch)
+    donor.store.change_ranges(RangesChange(number, ranges, NO_TOKENS, handed))
+    donor.work()
+    recipient.store.change_ranges(RangesChange(number, NO_TOKENS, ranges, handed))
+    recipient.commit()
+    recipient.store.flusher.hurry()
+    recipient.work()
 
 
 @pytest.mark.parametrize("seed", [*range(4), *map(slow, range(4, 20))])
@@ -111,35 +111,35 @@ def test_ranges_move_back_and_forth_while_the_index_catches_up(sides: tuple[Side
         assert sum([each.store.table.keys for each in sides]) == len(data)
 
 
-def test_a_repeat_gets_its_first_result_from_the_taker(sides: tuple[Side, Side]) -> None:
-    giver, taker = sides
-    first = giver.put(Z, b"old", 1).versions()
-    move(giver, taker, UPPER)
-    taker.put(Z, b"new", 2)
-    assert (taker.put(Z, b"old", 1).versions(), taker.get(Z)) == (first, b"new")
-    assert isinstance(giver.put(Z, b"old", 1), WrongShard)
+def test_a_repeat_gets_its_first_result_from_the_recipient(sides: tuple[Side, Side]) -> None:
+    donor, recipient = sides
+    first = donor.put(Z, b"old", 1).versions()
+    move(donor, recipient, UPPER)
+    recipient.put(Z, b"new", 2)
+    assert (recipient.put(Z, b"old", 1).versions(), recipient.get(Z)) == (first, b"new")
+    assert isinstance(donor.put(Z, b"old", 1), WrongShard)
 
 
-def test_expired_records_stay_expired_if_the_takers_time_lags(sides: tuple[Side, Side]) -> None:
-    giver, taker = sides
-    giver.put(Z, b"1", ttls_ms={0: 100})
-    giver.log.clock_ms += 100
-    move(giver, taker, UPPER)
-    taker.put(M, b"1", ttls_ms={0: 50})
-    assert (taker.get(Z), taker.get(M)) == (None, b"1")
+def test_expired_records_stay_expired_if_the_recipients_time_lags(sides: tuple[Side, Side]) -> None:
+    donor, recipient = sides
+    donor.put(Z, b"1", ttls_ms={0: 100})
+    donor.log.clock_ms += 100
+    move(donor, recipient, UPPER)
+    recipient.put(M, b"1", ttls_ms={0: 50})
+    assert (recipient.get(Z), recipient.get(M)) == (None, b"1")
 
 
-def test_the_taker_logs_the_expire_of_a_gained_record(sides: tuple[Side, Side]) -> None:
-    giver, taker = sides
-    expiry = Expiry(taker.store)
+def test_the_recipient_logs_the_expire_of_a_gained_record(sides: tuple[Side, Side]) -> None:
+    donor, recipient = sides
+    expiry = Expiry(recipient.store)
     expiry.expire()
-    giver.put(Z, b"1", ttls_ms={0: 100})
-    move(giver, taker, UPPER)
-    taker.log.clock_ms += 100
+    donor.put(Z, b"1", ttls_ms={0: 100})
+    move(donor, recipient, UPPER)
+    recipient.log.clock_ms += 100
     for _ in range(2):
         expiry.expire()
-        taker.work()
-    assert taker.store.table.keys == 0
+        recipient.work()
+    assert recipient.store.table.keys == 0
 
 
 def test_a_delete_prefix_evaluated_by_two_groups_reports_its_deletions(sides: tuple[Side, Side]) -> None:
@@ -152,16 +152,16 @@ def test_a_delete_prefix_evaluated_by_two_groups_reports_its_deletions(sides: tu
 
 
 def test_a_delete_prefix_leaves_gained_keys_to_the_next_request(sides: tuple[Side, Side]) -> None:
-    giver, taker = sides
-    assert giver.erase(WHOLE)["deleted"] == 0
-    giver.put(Z, b"written later")
-    move(giver, taker, UPPER)
-    assert (taker.erase(UPPER).get("skipped"), taker.get(Z)) == (True, b"written later")
+    donor, recipient = sides
+    assert donor.erase(WHOLE)["deleted"] == 0
+    donor.put(Z, b"written later")
+    move(donor, recipient, UPPER)
+    assert (recipient.erase(UPPER).get("skipped"), recipient.get(Z)) == (True, b"written later")
 
 
 def test_a_delete_prefix_with_a_map_from_before_the_move_is_refused(sides: tuple[Side, Side]) -> None:
-    giver, taker = sides
-    giver.put(A, b"1")
-    move(giver, taker, UPPER)
-    assert isinstance(giver.erase(LOWER, handed=1), WrongShard)
-    assert giver.erase(LOWER, handed=2)["deleted"] == 1
+    donor, recipient = sides
+    donor.put(A, b"1")
+    move(donor, recipient, UPPER)
+    assert isinstance(donor.erase(LOWER, handed=1), WrongShard)
+    assert donor.erase(LOWER, handed=2)["deleted"] == 1

@@ -71,13 +71,13 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
 
 
 @pytest.mark.slow
-def test_the_record_of_a_taker_does_not_spread_to_what_the_giver_has_kept(tmp_path: Path) -> None:
-    """The giver's mark still has the origin of the whole range."""
+def test_the_record_of_a_recipient_does_not_spread_to_what_the_donor_has_kept(tmp_path: Path) -> None:
+    """The donor's mark still has the origin of the whole range."""
     whole = (Origin(WHOLE[0], WHOLE[1], 1, (0, 0), (1, 1)),)
-    giver, taker = (Writer("g1", Ranges([WHOLE[0], MIDDLE])), Writer("g2", Ranges([MIDDLE, WHOLE[1]])))
-    giver.epoch, taker.epoch = 1, 3
+    donor, recipient = (Writer("g1", Ranges([WHOLE[0], MIDDLE])), Writer("g2", Ranges([MIDDLE, WHOLE[1]])))
+    donor.epoch, recipient.epoch = 1, 3
     state = State(tmp_path)
-    for writer, key, time_ms in ((taker, b"z", 1000), (giver, b"a", 9000)):
+    for writer, key, time_ms in ((recipient, b"z", 1000), (donor, b"a", 9000)):
         flush = writer.flush(puts(tokens(key)), time_ms=time_ms)
         state.ask(replace(flush, mark=replace(flush.mark, origins=whole)))
     for _ in range(3):

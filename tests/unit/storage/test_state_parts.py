@@ -60,11 +60,11 @@ class Node:
         assert self.state.ask(writer.change(time_ms=self.now_ms, **change)) == disk.Flushed(writer.on_disk.mark)
 
     def give(self, name: str, ranges: Ranges) -> str:
-        giver = self.owners[name]
-        had, handed = replace(giver.on_disk), Handoff(next(self._numbers), name, "", ranges, 1)
-        flush = giver.change(lose=ranges, time_ms=self.now_ms)
+        donor = self.owners[name]
+        had, handed = replace(donor.on_disk), Handoff(next(self._numbers), name, "", ranges, 1)
+        flush = donor.change(lose=ranges, time_ms=self.now_ms)
         flush.mark = replace(flush.mark, handed=handed)
-        left = giver.on_disk.mark = replace(giver.on_disk.mark, handed=handed)
+        left = donor.on_disk.mark = replace(donor.on_disk.mark, handed=handed)
         keys, data_bytes = had.mark.keys - left.keys, had.mark.data_bytes - left.data_bytes
         part = self.owners[handed.part] = Writer(handed.part, ranges)
         part.on_disk = Contents(
@@ -77,12 +77,12 @@ class Node:
         return handed.part
 
     def take(self, name: str, part: str) -> None:
-        taker, given = self.group(name), self.owners.pop(part).on_disk
-        flush, own = taker.change(gain=given.mark.ranges, time_ms=self.now_ms), taker.on_disk
+        recipient, given = self.group(name), self.owners.pop(part).on_disk
+        flush, own = recipient.change(gain=given.mark.ranges, time_ms=self.now_ms), recipient.on_disk
         own.kv |= given.kv
         own.oplog = sorted(own.oplog + given.oplog)
         own.requests = sorted({*own.requests, *given.requests})
-        own.mark = replace(taker.flush(time_ms=self.now_ms).mark, handed=given.mark.handed)
+        own.mark = replace(recipient.flush(time_ms=self.now_ms).mark, handed=given.mark.handed)
         flush.mark = replace(flush.mark, handed=given.mark.handed)
         assert self.state.ask(replace(flush, takes=True)) == disk.Flushed(own.mark, clients=clients_in(given))
 
@@ -241,7 +241,7 @@ def test_a_failed_but_durable_handoff_gives_the_same_result(node: Node, monkeypa
 
 
 @pytest.mark.slow
-def test_a_part_outlives_its_giver_and_its_requests_end_with_the_window(node: Node) -> None:
+def test_a_part_outlives_its_donor_and_its_requests_end_with_the_window(node: Node) -> None:
     part = node.give("g1", LEFT)
     node.write("g1", node.batch(KEYS[20:21]))
     node.drop("g1")

@@ -170,10 +170,10 @@ def test_expired_keys_are_invisible_unless_held(state: State) -> None:
 
 
 def test_decisions_follow_their_home_key(state: State) -> None:
-    giver, home = Writer(), Ranges(tokens(b"a", b"b"))
+    donor, home = Writer(), Ranges(tokens(b"a", b"b"))
     handed = Handoff(5, "g1", "g2", home, 3)
-    state.do(decisions(giver))
-    loss, gain = giver.change(lose=home), Writer("g2", NO_TOKENS).change(gain=home)
+    state.do(decisions(donor))
+    loss, gain = donor.change(lose=home), Writer("g2", NO_TOKENS).change(gain=home)
     state.ask(replace(loss, mark=replace(loss.mark, handed=handed), gives=True))
     state.ask(replace(gain, mark=replace(gain.mark, handed=handed), takes=True))
     assert state.view("txns", "group_id") == [["g2"]] * len(TOLD)
