@@ -54,7 +54,7 @@ from bus_kv.knobs import SCAN_LIMIT_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Condition
 from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
-from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.replies import OperationResult
 from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.verbs import parse_request, parse_request_id
@@ -224,7 +224,7 @@ class Client(ClientBase):
         future: asyncio.Future[Receipt] = self._new_future()
         trace = ""
         if self._tracer is not None:
-            trace = self._start_span(future, b.KIND_NAMES[kind], keyspace)
+            trace = self._start_span(future, KIND_NAMES[kind], keyspace)
         now_ns = self._request_turn()
         self._session.write(
             kind, key, value, future, now_ns, keyspace, consistency, condition, ttl_ms, trace, timeout_ns
@@ -300,7 +300,7 @@ class Client(ClientBase):
         If the key does not exist, the receipt has `found` False and no version.
         """
         return await self._write(
-            TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms, request_id, timeout_s
+            b.TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms, request_id, timeout_s
         )
 
     async def refresh(
@@ -345,7 +345,7 @@ class Client(ClientBase):
         """
         check_kind("by", by, int)
         count = await self._write(
-            INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms, request_id, timeout_s
+            b.INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms, request_id, timeout_s
         )
         assert isinstance(count, Count)
         return count
@@ -356,12 +356,12 @@ class Client(ClientBase):
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
         check_kind("request_id", request_id, str)
         parse_request_id(request_id)
-        by = (body.pop("value") or b"").decode() if kind == INCR else None
+        by = (body.pop("value") or b"").decode() if kind == b.INCR else None
         fields = given(**body) | given(by=by)
-        fields |= Body(ttl_ms=body["ttl_ms"]) if kind == TOUCH else {}  # null removes the TTL
+        fields |= Body(ttl_ms=body["ttl_ms"]) if kind == b.TOUCH else {}  # null removes the TTL
         fields |= {} if condition is LEFT_OUT else Body(if_version=condition)
         call = partial(self.call, timeout_s=timeout_s)
-        reply = await queries.OPERATION[b.KIND_NAMES[kind]].send(call, fields | given(request_id=request_id))
+        reply = await queries.OPERATION[KIND_NAMES[kind]].send(call, fields | given(request_id=request_id))
         version = b.as_version(reply["version"]) if reply["version"] else None
         receipt = (reply["shard"], version, reply["found"], reply["consistency"], self._status)
         return Count(*receipt, text=value.decode()) if (value := reply.get("value")) else Receipt(*receipt)
@@ -471,7 +471,7 @@ class Client(ClientBase):
                 start, end = end, end + _slice_length(values[end : end + SLICE_OPERATIONS])
                 chunk, trace = _Slice(keys[start:end], self._new_future()), ""
                 if self._tracer is not None:
-                    trace = self._start_span(chunk.future, b.KIND_NAMES[kind], keyspace, len(chunk.keys))
+                    trace = self._start_span(chunk.future, KIND_NAMES[kind], keyspace, len(chunk.keys))
                 timeout_ns = self._timeout_ns(limit.left_s)
                 self._session.submit_many(
                     kind,

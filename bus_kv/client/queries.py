@@ -15,9 +15,9 @@ from bus_kv.client.arguments import Text, as_bytes, as_timeout, check_kind, chec
 from bus_kv.client.results import Receipt
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, OutcomeUnknown, SqlFailed
 from bus_kv.protocol import replies
+from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.requests import given
 from bus_kv.protocol.sql import Parameters, parse_parameters
-from bus_kv.protocol.verbs import OPERATIONS
 
 SendVerb: TypeAlias = Callable[..., Awaitable[Any]]
 """`Client.call`, or a function like it."""
@@ -58,7 +58,7 @@ class TypedVerb(Generic[Answer]):
         return call(self.name, fields, **node)
 
 
-OPERATION = {verb: TypedVerb[replies.OperationResult](verb) for verb in OPERATIONS}
+OPERATION = {verb: TypedVerb[replies.OperationResult](verb) for verb in KEY_VERBS}
 BATCH = TypedVerb[replies.BatchResults]("batch")
 TXN = TypedVerb[replies.BatchResults]("txn")
 PIECE = TypedVerb[replies.BatchResults | replies.PieceReceived]("txn")

@@ -22,6 +22,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.replies import BatchResults, OperationOutcome
 from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
@@ -240,7 +241,7 @@ class Session(Router):
             self._unfinished.add(unfinished.writes_of_batch(pending))
         if self.measure is not None:
             began_ns = self._began_ns(pending, 0)
-            self.measure(b.KIND_NAMES[batch.kinds[0]], pending.keyspace, began_ns, failure)
+            self.measure(KIND_NAMES[batch.kinds[0]], pending.keyspace, began_ns, failure)
 
     def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
         if not (self._has_own_deadlines and None in pending.handles):

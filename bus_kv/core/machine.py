@@ -21,8 +21,8 @@ from bus_kv.core.disk import Answered, Append, DiskQuery, Feed, Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.codec import Count, Text, TraceContext
+from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.sql import Condition
-from bus_kv.protocol.verbs import OPERATIONS
 
 CHANGES_MAX = 8
 """The process logs this many changes per turn, and counts the rest."""
@@ -43,7 +43,7 @@ class Received(Struct):
     """The rest of a request's subject, if it names a keyspace: `orders` or `orders.read`."""
 
 
-CALLS = frozenset(OPERATIONS)
+CALLS = frozenset(verb for verb, row in KEY_VERBS.items() if row.may_be_gathered)
 """The verbs that arrive as `Calls`. A request with one of them is so cheap that an object would double its cost."""
 
 

@@ -29,46 +29,21 @@ from msgspec import Struct
 from bus_kv import knobs
 from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.commands import COMMANDS
+from bus_kv.protocol.operations import KIND_NAMES, KINDS, OPERATIONS, kinds_where
 
-GET, PUT, DELETE, EXPIRE, DELETE_PREFIX = 0, 1, 2, 3, 4
-"""Kinds of operation; commands.py adds more. Only primaries write EXPIRE and DELETE_PREFIX. A pair of DELETE_PREFIX
-operations encloses the deletes of one request."""
-CHECK, DECIDE, ABORT, TXN_STEP = 7, 8, 9, 10
-"""Kinds used by transactions. CHECK verifies a read through its condition. DECIDE carries the transaction's
-identity, so it is evaluated once, and its outcome is the decision. ABORT is always refused. For TXN_STEP see
-transactions.py."""
-GET_VERSION = 11
-"""Reads only the version of a key or, if the key is absent, the position of the group's latest deletion. If two such
-reads agree, the key did not change between them."""
-REFRESH = 12
-"""Extends the TTL of the version in its condition. It makes no version, so it takes no seq and has no history."""
-PURGE = 13
-"""A delete that also removes the key's history. It is applied even if the key is absent."""
+# The kinds of operation that the code names. operations.py describes them.
+GET, GET_VERSION, PUT, TOUCH, INCR = KINDS["get"], KINDS["get_version"], KINDS["put"], KINDS["touch"], KINDS["incr"]
+DELETE, PURGE, EXPIRE, DELETE_PREFIX = KINDS["delete"], KINDS["purge"], KINDS["expire"], KINDS["erase"]
+REFRESH, CHECK, DECIDE, ABORT, TXN_STEP = KINDS["refresh"], KINDS["check"], KINDS["txn"], KINDS["abort"], KINDS["lock"]
 
-KIND_NAMES = {
-    GET: "get",
-    PUT: "put",
-    DELETE: "delete",
-    EXPIRE: "expire",
-    DELETE_PREFIX: "erase",
-    CHECK: "check",
-    DECIDE: "txn",
-    ABORT: "abort",
-    TXN_STEP: "lock",
-    GET_VERSION: "get_version",
-    REFRESH: "refresh",
-    PURGE: "purge",
-}
-KIND_NAMES |= {kind: command.name for kind, command in COMMANDS.items()}
-KINDS = {name: kind for kind, name in KIND_NAMES.items()}
-_CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH, PURGE, *COMMANDS])
-"""Kinds that a client may send."""
-_NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, REFRESH, PURGE])
-_GATHERED_KINDS = bytes([PUT, DELETE, REFRESH, PURGE, *COMMANDS])
-"""Kinds in a batch with a column of clients."""
-_READS = bytes([GET, GET_VERSION])
-_NO_WRITES = bytes([*_READS, CHECK, DECIDE])
+READING = kinds_where(lambda row: row.effect == "read")
+DELETING = kinds_where(lambda row: row.effect == "delete")
+TAKING_TTL = kinds_where(lambda row: row.takes_ttl)
+_CLIENT_KINDS = kinds_where(lambda row: not row.is_from_primary)
+_NO_COMMANDS = kinds_where(lambda row: not row.command)
+_GATHERED_WRITES = kinds_where(lambda row: row.arguments and row.may_be_gathered and row.effect != "read")
+_OUTSIDE_TRANSACTIONS = kinds_where(lambda row: not row.may_join_transaction)
+_NO_WRITES, _NO_VALUE = bytes([*READING, CHECK, DECIDE]), bytes([GET, DELETE_PREFIX, *DELETING])
 
 # Outcome of an operation, one byte each.
 REFUSED, CREATED, REPLACED, DELETED, ABSENT = 0, 1, 2, 3, 4
@@ -166,7 +141,7 @@ class Batch:
     @property
     def is_read(self) -> bool:
         """Whether the batch only reads. Such a batch is not logged."""
-        return not self.kinds.translate(None, _READS)
+        return not self.kinds.translate(None, READING)
 
     @property
     def has_writes(self) -> bool:
@@ -444,8 +419,8 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
 
 
 def check_outside_transactions(batch: Batch) -> None:
-    """Refuse a purge or a refresh in a transaction, whose participants act only after the reply (E1)."""
-    for kind in (PURGE, REFRESH) if batch.atomic or TXN_STEP in batch.kinds else ():
+    """Raise MalformedRequest if a transaction has an operation that may not join one."""
+    for kind in _OUTSIDE_TRANSACTIONS if batch.atomic or TXN_STEP in batch.kinds else ():
         if kind in batch.kinds:
             name = KIND_NAMES[kind]
             raise MalformedRequest(f"a {name} cannot be part of a transaction or an atomic batch; send it separately")
@@ -483,9 +458,11 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
         _check_sparse(batch, count)
 
 
-_WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, REFRESH, DELETE, *[PUT] * 242])
+_EFFECTS = {row.number: {"put": PUT, "delete": DELETE, "refresh": REFRESH}.get(row.effect, GET) for row in OPERATIONS}
+_WRITES = bytes([_EFFECTS.get(kind, PUT) for kind in range(256)])
 """Translation table: kind -> its effect if applied, which is PUT, DELETE, REFRESH, or GET for none."""
-_WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 6, REFRESH, DELETE, *[GET] * 244])
+_OUTCOME_EFFECTS = {CREATED: PUT, REPLACED: PUT, DELETED: DELETE, PURGED_ABSENT: DELETE, REFRESHED: REFRESH}
+_WROTE = bytes([_OUTCOME_EFFECTS.get(outcome, GET) for outcome in range(256)])
 """Translation table: outcome -> its effect, in the terms of `_WRITES`."""
 
 
@@ -525,7 +502,7 @@ def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
         check_values(batch.values, value_bytes_max)  # type: ignore[arg-type]
         return
     for kind, value in zip(kinds, batch.values, strict=True):
-        has_value = kind == PUT or (kind > DELETE_PREFIX and kind != PURGE and value is not None)
+        has_value = kind == PUT or (kind not in _NO_VALUE and value is not None)
         if type(value) is not (bytes if has_value else type(None)):
             raise MalformedRequest("only puts have values")
     check_values([v for v in batch.values if v is not None], value_bytes_max)
@@ -565,7 +542,7 @@ def _check_clients(batch: Batch, count: int) -> None:
         raise MalformedRequest("each client must have 1 to 64 characters")
     if batch.client != "" or batch.indexes or batch.atomic or type(batch.numbers) is not list:
         raise MalformedRequest("a batch with clients has a list of numbers, and no client, indexes or atomic")
-    if batch.kinds.translate(None, _GATHERED_KINDS):
+    if batch.kinds.translate(None, _GATHERED_WRITES):
         raise MalformedRequest("a batch with clients has only writes of one key")
 
 
@@ -583,16 +560,16 @@ def _check_sparse(batch: Batch, count: int) -> None:
         is_whole = all(map(batch.conditions.get, own)) and all(map(batch.ttls_ms.get, own))
         _require(is_whole, "a refresh needs a version and a TTL")
     if batch.ttls_ms:
-        _check_ttls(batch.ttls_ms, batch.kinds.translate(_WRITES))
+        _check_ttls(batch.ttls_ms, batch.kinds)
     end = 0
     for first, next_end, _ in batch.traces:
         _require(end <= first < next_end <= count, "traces are not ascending")
         end = next_end
 
 
-def _check_ttls(ttls_ms: dict[int, int], effects: bytes) -> None:
-    are_inside = {*map(type, ttls_ms)} == {int} and min(ttls_ms) >= 0 and max(ttls_ms) < len(effects)
-    if not are_inside or {*map(effects.__getitem__, ttls_ms)} - {PUT, REFRESH}:
+def _check_ttls(ttls_ms: dict[int, int], kinds: bytes) -> None:
+    are_inside = {*map(type, ttls_ms)} == {int} and min(ttls_ms) >= 0 and max(ttls_ms) < len(kinds)
+    if not are_inside or {*map(kinds.__getitem__, ttls_ms)} - {*TAKING_TTL}:
         raise MalformedRequest("a TTL must belong to a put")
     values = ttls_ms.values()
     for ttl_ms in {*values} if {*map(type, values)} == {int} else values:

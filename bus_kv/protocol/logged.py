@@ -21,8 +21,8 @@ from bus_kv.protocol.batch import (
     expiry_ms,
 )
 from bus_kv.protocol.codec import Difference, TraceContext, shaped
-from bus_kv.protocol.commands import RETURNS_VALUE
 from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
+from bus_kv.protocol.operations import RETURNS_VALUE
 from bus_kv.protocol.transactions import check_steps
 
 _NOT_APPLIED = bytes(b for b in range(256) if b not in APPLIED)

@@ -11,6 +11,7 @@ from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.sql import Parameters
 from bus_kv.protocol.watch import ChangesRequest
@@ -237,7 +238,7 @@ class CheckedTxn(dict[str, Any]):
         items: list[Body] = reads + self["ops"]
         kinds, keyspaces, keys, values, conditions, ttls_ms = bytearray(), [], [], [], {}, {}
         for i, item in enumerate(items):
-            kinds.append(b.KINDS[item.get("op", "check")])
+            kinds.append(KINDS[item.get("op", "check")])
             keyspaces.append(item.get("keyspace") or keyspace)
             keys.append(item["key"])
             values.append(item.get("value"))

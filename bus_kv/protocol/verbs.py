@@ -1,7 +1,7 @@
 """The verbs of docs/reference/requests.md. The table `VERBS` describes each, and `parse_request` reads a body.
 
 A struct declares the fields of a verb, with their types and limits. Its method `request` adds the rules that span
-fields, and returns a request of requests.py.
+fields, and returns a request of requests.py. The verbs with one key have their fields in operations.py.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError, convert
+from msgspec.structs import asdict
 
 from bus_kv import knobs
 from bus_kv.errors import KeyspaceUnknown, KeyTooLarge, MalformedRequest, ShardUnknown, UnknownVerb
@@ -17,6 +18,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.codec import Codec, decode_body
+from bus_kv.protocol.operations import KEY_VERBS, KeyArguments, NumberField, OperationKind, VersionField
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.sql import parse_parameters
 from bus_kv.protocol.watch import ChangesRequest
@@ -25,14 +27,10 @@ from bus_kv.subjects import is_id
 _REQUEST_ID = re.compile(r"(?P<client>.{1,64}):(?P<number>[0-9]{1,20})\Z", re.DOTALL)
 
 # ---- the fields of each verb ----
-# A default outside its field's limits, such as `ttl_ms = 0`, means that the field was omitted.
+# A default outside its field's limits, such as `keyspace = ""`, means that the field was omitted.
 
-_Key = Annotated[bytes, Meta(min_length=1, max_length=knobs.KEY_BYTES_MAX)]
 _Text = Annotated[str, Meta(min_length=1)]
-_TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
 _Limit = Annotated[int, Meta(gt=0, le=knobs.SCAN_LIMIT_MAX)]
-_Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-_Version = tuple[_Number, _Number]
 
 
 class CommonFields(Struct):
@@ -62,59 +60,6 @@ class Fields(Struct, forbid_unknown_fields=True):
     def request(self, head: Head) -> r.Request:
         """Return the parsed request. Raises a RequestError."""
         return r.InfoRequest(head.verb)
-
-
-class KeyFields(Fields):
-    key: _Key
-
-    def request(self, head: Head) -> r.Request:
-        request = head.with_batch(Batch(b"", []))
-        self.add_to(request.batch, head.verb, head.verb)
-        return request
-
-    def add_to(self, batch: Batch, verb: str, what: str) -> None:
-        """Append the operation to a batch. `what` names it in errors."""
-        i, value = len(batch.keys), None
-        if isinstance(self, WriteFields) and self.if_version is not UNSET:
-            batch.conditions[i] = self.if_version
-        if isinstance(self, PutFields):
-            value = self.value
-            if self.if_absent:
-                if i in batch.conditions:
-                    raise MalformedRequest(f"{what} has both if_absent and if_version; keep one")
-                batch.conditions[i] = None
-        elif isinstance(self, IncrFields):
-            value = str(self.by).encode()
-        if isinstance(self, PutFields | TouchFields | RefreshFields | IncrFields) and self.ttl_ms:
-            batch.ttls_ms[i] = self.ttl_ms
-        batch.kinds += b.KINDS[verb].to_bytes()
-        batch.keys.append(self.key)
-        batch.values.append(value)
-
-
-class WriteFields(KeyFields, kw_only=True):
-    if_version: _Version | UnsetType | None = UNSET
-
-
-class PutFields(WriteFields):
-    value: bytes
-    ttl_ms: _TtlMs = 0
-    if_absent: bool = False
-
-
-class TouchFields(WriteFields):
-    ttl_ms: _TtlMs | None
-
-
-class RefreshFields(WriteFields):
-    if_version: _Version
-    ttl_ms: _TtlMs
-
-
-class IncrFields(WriteFields):
-    by: int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")] = 1
-    """May be text, because CBOR without tags and many languages have no integers above 64 bits."""
-    ttl_ms: _TtlMs = 0
 
 
 class BatchFields(Fields):
@@ -170,11 +115,11 @@ class TxnFields(Fields):
         return request.in_keyspaces(keyspaces)
 
 
-class ReadFields(KeyFields):
-    version: _Version | None
+class ReadFields(KeyArguments):
+    version: VersionField | None
 
 
-class CancelFields(KeyFields):
+class CancelFields(KeyArguments, Fields):
     index: Annotated[int, Meta(ge=0, lt=knobs.OPS_MAX)] = 0
 
     def request(self, head: Head) -> r.Request:
@@ -195,8 +140,8 @@ class PageFields(RangeFields):
     reverse: bool = False
     keys_only: bool = False
     count_only: bool = False
-    export: tuple[_Version, _Version] | None = None
-    refreshed: tuple[_Version, _Version] | None = None
+    export: tuple[VersionField, VersionField] | None = None
+    refreshed: tuple[VersionField, VersionField] | None = None
 
     def scan(self, keyspace: str, consistency: str | None) -> r.ScanRequest:
         start, end = self.bounds()
@@ -225,7 +170,7 @@ class ScanFields(PageFields):
         return request
 
 
-class HistoryFields(KeyFields):
+class HistoryFields(KeyArguments, Fields):
     limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
     cursor: Annotated[str, Meta(pattern=r"^\d+\.\d+\Z", max_length=39)] | None = None
 
@@ -265,7 +210,7 @@ class ImportFields(Fields):
 
 class ReceiptFields(Fields):
     shard: _Text
-    version: _Version
+    version: VersionField
 
     def request(self, head: Head) -> r.Request:
         if not is_id(self.shard):
@@ -289,7 +234,7 @@ class SqlFields(Fields):
 
 
 class SamplesFields(Fields):
-    since_s: _Number = 0
+    since_s: NumberField = 0
 
     def request(self, head: Head) -> r.Request:
         return r.InfoRequest(head.verb, since_s=self.since_s)
@@ -325,13 +270,7 @@ class Verb(NamedTuple):
 
 
 VERBS = {
-    "get": Verb(KeyFields, "operation"),
-    "put": Verb(PutFields, "operation", "write"),
-    "delete": Verb(WriteFields, "operation", "write"),
-    "purge": Verb(WriteFields, "operation", "write"),
-    "touch": Verb(TouchFields, "operation", "write"),
-    "refresh": Verb(RefreshFields, "operation", "write"),
-    "incr": Verb(IncrFields, "operation", "write"),
+    **{name: Verb(Fields, "operation", "read" if row.effect == "read" else "write") for name, row in KEY_VERBS.items()},
     "batch": Verb(BatchFields, "routed", "write"),
     "txn": Verb(TxnFields, "routed", "write"),
     "cancel": Verb(CancelFields, "routed", "idempotent_write"),
@@ -346,7 +285,6 @@ VERBS = {
     "map": Verb(MapFields, "status", timeout="quick"),
     "samples": Verb(SamplesFields, "status", has_keyspace=False),
 }
-OPERATIONS = tuple([name for name, verb in VERBS.items() if verb.kind == "operation"])
 OTHER_VERB = Verb(Fields, "routed")
 """Stands for a verb that this release does not know. A newer node may know it."""
 
@@ -374,7 +312,11 @@ def parse_request(verb: str, body: dict[str, object], sizes: Sizes) -> r.Request
         return r.SliceRequest(node, *map(int, numbers))
     if verb == "cancel" and head.request_id is None:
         raise MalformedRequest("cancel needs the request_id of the request to cancel")
-    request = _read(fields, VERBS[verb].fields, verb).request(head)
+    if verb in KEY_VERBS:
+        _add_operation(batch := Batch(b"", []), KEY_VERBS[verb], fields, verb)
+        request: r.Request = head.with_batch(batch)
+    else:
+        request = _read(fields, VERBS[verb].fields, verb).request(head)
     if isinstance(request, r.DataRequest):
         b.check_values([value for value in request.batch.values if value is not None], sizes.value)
         b.check_outside_transactions(request.batch)
@@ -406,15 +348,31 @@ def parse_operations(operations: object) -> Batch:
     batch = Batch(b"", [])
     for i, operation in enumerate(operations):
         what = f"operation {i}"
-        if type(operation) is not dict or operation.get("op") not in OPERATIONS:
-            raise MalformedRequest(f"{what} must be a map with an op: {', '.join(OPERATIONS)}")
+        if type(operation) is not dict or type(operation.get("op")) is not str or operation["op"] not in KEY_VERBS:
+            raise MalformedRequest(f"{what} must be a map with an op: {', '.join(KEY_VERBS)}")
         try:
-            fields = _read(_without(operation, "op"), VERBS[operation["op"]].fields, what)
+            _add_operation(batch, KEY_VERBS[operation["op"]], _without(operation, "op"), what)
         except KeyTooLarge as error:
             raise KeyTooLarge(f"{what}: {error.message}") from None
-        assert isinstance(fields, KeyFields), "an operation has one key"
-        fields.add_to(batch, operation["op"], what)
     return batch
+
+
+def _add_operation(batch: Batch, row: OperationKind, fields: dict[str, object], what: str) -> None:
+    """Parse the arguments of an operation, and append it to the batch. `what` names it in errors."""
+    assert row.arguments, "only a verb has a body"
+    i, arguments = len(batch.keys), asdict(_read(fields, row.arguments, what))
+    if "if_version" in fields:
+        batch.conditions[i] = arguments["if_version"]
+    if arguments.get("if_absent"):
+        if i in batch.conditions:
+            raise MalformedRequest(f"{what} has both if_absent and if_version; keep one")
+        batch.conditions[i] = None
+    if ttl_ms := arguments.get("ttl_ms"):
+        batch.ttls_ms[i] = ttl_ms
+    operand = arguments.get(row.operand)
+    batch.kinds += row.number.to_bytes()
+    batch.keys.append(arguments["key"])
+    batch.values.append(operand if row.operand in ("", "value") else str(operand).encode())
 
 
 _EXPECTED = {
@@ -450,10 +408,10 @@ def _read(fields: object, shape: type[Shape], what: str) -> Shape:
         problem, _, path = str(error).partition(" - at `$.")
     if type(fields) is not dict or not all(type(name) is str for name in fields):
         raise MalformedRequest(f"{what} must be a map with text field names")
-    if issubclass(shape, KeyFields) and type(fields.get("key")) is bytes:
+    if issubclass(shape, KeyArguments) and type(fields.get("key")) is bytes:
         b.check_keys([fields["key"]])
     unknown = [name for name in fields if name not in shape.__struct_fields__]
-    if unknown and issubclass(shape, Fields):
+    if unknown and shape.__struct_config__.forbid_unknown_fields:
         raise MalformedRequest(f"{what} has no field {unknown[0]!r}")
     if missing := re.search(r"missing required field `(\w+)`", problem):
         article = "" if missing[1] in ("ops", "ttl_ms", "if_version") else "a "
@@ -476,9 +434,9 @@ class ShardScanFields(PageFields):
     keys: object = None
 
 
-class ShardHistoryFields(KeyFields):
+class ShardHistoryFields(KeyArguments):
     limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
-    before: _Version | None = None
+    before: VersionField | None = None
 
 
 def parse_shard_scan(body: object) -> r.ScanRequest:

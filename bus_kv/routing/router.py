@@ -465,7 +465,8 @@ class Router:
             pending.to_any_replica = False
             self._dispatch(pending, now_ns)
             return
-        if isinstance(failure, ValueTooLarge | MalformedRequest) and (halves := pending.halves()):
+        is_invalid = isinstance(failure, ValueTooLarge | MalformedRequest) or "format" in failure.detail
+        if is_invalid and (halves := pending.halves()):
             # One operation may be the cause, or the node's max_payload is smaller. The others must not fail.
             for half in halves:
                 self._dispatch(half, now_ns)

@@ -17,7 +17,8 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import Codec
-from bus_kv.protocol.verbs import OPERATIONS, VERBS, decode_request
+from bus_kv.protocol.operations import KEY_VERBS
+from bus_kv.protocol.verbs import decode_request
 from bus_kv.routing.pending import Columns
 
 NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
@@ -25,7 +26,7 @@ NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
 
 def _body_type(verb: str, data: type[str | bytes]) -> type[Any]:
     """Return a struct of the verb's own and common fields, whose key and value are text, as in JSON, or bytes."""
-    own = VERBS[verb].fields
+    own: Any = KEY_VERBS[verb].arguments
     fields: list[Any] = [(name, data) for name in ("key", "value") if name in own.__struct_fields__]
     fields += [("consistency", Literal["one", "quorum", "all"], "")]
     fields += [(name, Annotated[str, Meta(min_length=1)], "") for name in ("keyspace", "request_id")]
@@ -34,15 +35,16 @@ def _body_type(verb: str, data: type[str | bytes]) -> type[Any]:
 
 def _with_json_values(verb: str) -> type[Any]:
     fields: list[Any] = [("json", bool, False)]
-    fields += [("value", str | UnsetType, UNSET), ("value_json", Raw, Raw())] if verb == "put" else []
+    if KEY_VERBS[verb].operand == "value":
+        fields += [("value", str | UnsetType, UNSET), ("value_json", Raw, Raw())]
     return defstruct(verb, fields, bases=(_body_type(verb, str),), kw_only=True, gc=False)
 
 
 _Decoded: TypeAlias = tuple[list[Any], list[bytes], list[bytes], list[Codec]]
 """The structs, keys, values and codecs of a column."""
-_DECODE_JSON_VALUES = {verb: json.Decoder(_with_json_values(verb)).decode for verb in OPERATIONS}
-_DECODE_TEXT = {verb: json.Decoder(_body_type(verb, str)).decode for verb in OPERATIONS}
-_BINARY = {verb: _body_type(verb, bytes) for verb in OPERATIONS}
+_DECODE_JSON_VALUES = {verb: json.Decoder(_with_json_values(verb)).decode for verb in KEY_VERBS}
+_DECODE_TEXT = {verb: json.Decoder(_body_type(verb, str)).decode for verb in KEY_VERBS}
+_BINARY = {verb: _body_type(verb, bytes) for verb in KEY_VERBS}
 _UNDECODABLE = (MsgspecError, UnicodeError, RecursionError)
 _key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
     attrgetter, ("key", "value", "keyspace", "consistency", "request_id", "if_version", "if_absent", "ttl_ms")
@@ -58,16 +60,16 @@ def decode_calls(
     an id has the client "". The columns have no handles and deadlines. Raises MalformedRequest, without a useful
     message, if any body is not a valid operation.
     """
-    kind, count = b.KINDS[verb], len(bodies)
+    row, count = KEY_VERBS[verb], len(bodies)
     codecs: list[Codec] = []
     try:
         calls = [*map(_DECODE_TEXT[verb], bodies)]
         keys = [*map(str.encode, map(_key, calls))]
-        values: Any = [*map(str.encode, map(_value, calls))] if kind == b.PUT else []
+        values: Any = [*map(str.encode, map(_value, calls))] if row.operand == "value" else []
     except _UNDECODABLE:
         calls, keys, values, codecs = _decode_json_values(verb, bodies) or _decode_binary(verb, bodies)
-    if verb == "incr":
-        values = [str(call.by).encode() for call in calls]
+    if row.operand not in ("", "value"):
+        values = [str(operand).encode() for operand in map(attrgetter(row.operand), calls)]
     if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
         raise MalformedRequest("a key or a value is too short or too long")
 
@@ -75,19 +77,19 @@ def decode_calls(
     columns.keyspaces = [name or keyspace for name in names] if any(names) else [keyspace] * count
     if any(map(_id, calls)):
         columns.clients, columns.numbers = _identities([*map(_id, calls)])
-    if kind == b.GET:
+    if row.effect == "read":
         columns.clients, columns.numbers = [], []
         return columns, [*map(_level, calls)], codecs
 
-    columns.kinds, columns.values = bytearray([kind]) * count, values or [None] * count
+    columns.kinds, columns.values = bytearray([row.number]) * count, values or [None] * count
     if (conditions := [*map(_condition, calls)]).count(UNSET) < count:
         columns.conditions = {i: version for i, version in enumerate(conditions) if version is not UNSET}
-    if kind == b.PUT and any(map(_is_new, calls)):
+    if "if_absent" in calls[0].__struct_fields__ and any(map(_is_new, calls)):
         absent = {i: None for i, call in enumerate(calls) if call.if_absent}
         if absent.keys() & columns.conditions.keys():
             raise MalformedRequest("a put has two conditions")
         columns.conditions |= absent
-    if kind not in (b.DELETE, b.PURGE) and any(map(_ttl_ms, calls)):
+    if "ttl_ms" in calls[0].__struct_fields__ and any(map(_ttl_ms, calls)):
         columns.ttls_ms = {i: ttl_ms for i, ttl_ms in enumerate(map(_ttl_ms, calls)) if ttl_ms}
     return columns, [*map(_level, calls)], codecs
 
@@ -98,7 +100,7 @@ def _decode_json_values(verb: str, bodies: list[bytes]) -> _Decoded | None:
         calls = [*map(_DECODE_JSON_VALUES[verb], map(bytes.decode, bodies))]
     except _UNDECODABLE:
         return None
-    puts = calls if verb == "put" else []
+    puts = calls if KEY_VERBS[verb].operand == "value" else []
     if any((put.value is UNSET) != bool(put.value_json) for put in puts):
         return None
     values = [bytes(put.value_json) or put.value.encode() for put in puts]
@@ -113,7 +115,7 @@ def _decode_binary(verb: str, bodies: list[bytes]) -> _Decoded:
         calls = [convert(fields, _BINARY[verb], builtin_types=(bytes,)) for _, fields in decoded]
     except MsgspecError:
         raise MalformedRequest("a body is invalid") from None
-    values = [*map(_value, calls)] if verb == "put" else []
+    values = [*map(_value, calls)] if KEY_VERBS[verb].operand == "value" else []
     return calls, [*map(_key, calls)], values, [codec for codec, _ in decoded]
 
 

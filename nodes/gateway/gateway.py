@@ -22,6 +22,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, context_in
 from bus_kv.protocol.messages.heartbeat import Heartbeat
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
 from bus_kv.protocol.requests import DataRequest, ScanRequest, ShardRequest, locate
 from bus_kv.protocol.shard_map import Stretch
@@ -409,14 +410,14 @@ class Gateway(Router):
             # Errors, CBOR, binary data, slices and traced requests are encoded one at a time.
             is_body = [type(outcome) is bytes for outcome in outcomes]
             for i in filterfalse(is_body.__getitem__, range(len(handles))):
-                verb, arrived_ns = b.KIND_NAMES[pending.batch.kinds[i]], pending.deadlines_ns[i] - self.timeout_ns
+                verb, arrived_ns = KIND_NAMES[pending.batch.kinds[i]], pending.deadlines_ns[i] - self.timeout_ns
                 to = handles[i]
                 to = ReplyTo(to.decode(errors="replace"), Codec.JSON, verb, arrived_ns) if type(to) is bytes else to
                 self._requests.send(to, outcomes[i])
             handles, outcomes, calls = ([*compress(column, is_body)] for column in (handles, outcomes, calls))
         for (kind, deadline_ns), run in groupby(calls):
             took_ns = node.now_ns - (deadline_ns - self.timeout_ns)
-            node.endpoints[b.KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
+            node.endpoints[KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
         node.add_effect(Replies(handles, outcomes))
 
     def _respond(self, call: Caller, result: VerbReply | BusKVError) -> None:

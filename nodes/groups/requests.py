@@ -62,6 +62,8 @@ from bus_kv.protocol.codec import (
     shaped,
 )
 from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
+from bus_kv.protocol.format import FORMAT
+from bus_kv.protocol.operations import KIND_NAMES, require_kinds
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
 from bus_kv.protocol.replies import (
     BatchResults,
@@ -235,6 +237,8 @@ class Requests:
             replica = node.replicas.try_use(group) if request.epoch is None else node.replicas.get(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
+            if node.map.format < FORMAT and not replica.not_serving(request.epoch):  # only a primary surely has a map
+                require_kinds(node.map.format, request.batch.kinds)
             if keyspace in node.map.reveal_targets and _deletes(request):
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
@@ -289,7 +293,7 @@ class Requests:
         """Record how the request is counted, and begin its span if it is traced."""
         batch, query = request.batch, request.query
         if query is None:
-            verb, level, count = b.KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch.keys)
+            verb, level, count = KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch.keys)
             contexts = [context for _, _, context in batch.traces] if batch.traces else []
         else:
             verb = "delete_prefix" if _deletes(request) else query.verb
@@ -565,7 +569,7 @@ def _span_verb(batch: Batch) -> str:
         return step_of(batch, 0).kind
     if batch.kinds[0] == DECIDE:
         return "decide"
-    return b.KIND_NAMES[batch.kinds[0]] if len({*batch.kinds}) == 1 else "batch"
+    return KIND_NAMES[batch.kinds[0]] if len({*batch.kinds}) == 1 else "batch"
 
 
 def _first_traced_shard(map: ShardMap, keyspace: str, request: Batch | ShardRequest) -> str | None:

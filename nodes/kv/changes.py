@@ -12,6 +12,7 @@ from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.watch import BEGINNING, Point, Read, Segment, cut, joined, point_at, watched_tokens
 from nodes.kv.ownership import outside
@@ -170,7 +171,7 @@ def _reply(
         if details is not None:
             request_id, is_txn, trace_id = details
             change.details = {
-                "op": b.KIND_NAMES[kind],
+                "op": KIND_NAMES[kind],
                 "outcome": b.OUTCOME_NAMES[outcome],
                 "request_id": request_id,
                 "txn_id": request_id if is_txn else None,

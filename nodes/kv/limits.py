@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from bus_kv.protocol.batch import PUT, Batch
-from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.protocol.batch import PUT, TAKING_TTL, Batch
 from bus_kv.protocol.ranges import PREFIX_BYTES
 
 DEFAULT_TTL_BYTES = 13
 """What a TTL adds to an encoded batch. `OPERATION_BYTES` includes it, so a client's full batch has room for it."""
-_TAKE_TTL = (PUT, INCR, TOUCH)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +30,7 @@ class WriteLimits:
             defaults = {
                 i: ttl_ms
                 for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True))
-                if kind in _TAKE_TTL and (ttl_ms := self.ttls_ms.get(key[:PREFIX_BYTES]))
+                if kind in TAKING_TTL and (ttl_ms := self.ttls_ms.get(key[:PREFIX_BYTES]))
             }
         ttls_ms = defaults | batch.ttls_ms
         return replace(batch, ttls_ms=ttls_ms) if len(ttls_ms) > len(batch.ttls_ms) else batch

@@ -20,7 +20,7 @@ from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.transactions import Hold, Step, TxnId
 
-_READING = (b.GET, b.CHECK, b.GET_VERSION)
+_READING = (*b.READING, b.CHECK)
 _NEVER_BLOCKED = (b.DECIDE, b.ABORT, b.TXN_STEP)
 _COMMIT_HEAD = bytes([b.DECIDE, b.TXN_STEP])
 

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from bus_kv.core.disk import ClientRow, Failed, Lookup, QueryDisk, RecordRow, RequestsOf, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, Batch, BatchReply
-from bus_kv.protocol.commands import COMMANDS
+from bus_kv.protocol.operations import COMMANDS
 from nodes.kv.dedup import DiskRuns
 from nodes.kv.locks import held_by_another
 from nodes.kv.table import Known, Table

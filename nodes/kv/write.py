@@ -29,8 +29,8 @@ from bus_kv.errors import (
 from bus_kv.knobs import KEY_BYTES_MAX, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
-from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, Command, Content
 from bus_kv.protocol.logged import LoggedBatch, applied_count
+from bus_kv.protocol.operations import COMMANDS, RETURNS_VALUE, Command, Content, kinds_where
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import (
     ABORTED_BY_CONFLICT,
@@ -51,7 +51,7 @@ from nodes.kv.table import Known, Writes, extend
 SETTLE_BYTES = KEY_BYTES_MAX + 1024
 """Space reserved in the record of a hold, because the record that settles it may have a longer key and step."""
 
-_NO_WRITE = (b.DELETE_PREFIX, b.CHECK, b.DECIDE, b.ABORT, b.TXN_STEP)
+_NO_WRITE = kinds_where(lambda row: row.effect == "none")
 """Operations that neither read a value nor change a key. The outcome MISSING means that they succeeded."""
 
 _REFUSALS: dict[int, tuple[type[DataError], str]] = {
@@ -245,7 +245,7 @@ class Evaluator:
         self.seq += 1
         if self._refreshed:
             self._refreshed.pop(key, None)
-        if kind in (b.DELETE, b.PURGE):
+        if kind in b.DELETING:
             self.writes[key], outcome = None, b.PURGED_ABSENT if record is None else b.DELETED
         else:
             self.writes[key] = _put_record(self.batch, i, self.epoch, self.seq, self.time_ms)
@@ -320,12 +320,12 @@ class Evaluator:
             # After log time was set back, more than the largest TTL may be left. No follower would accept that.
             ttl_ms = None if record[3] is None else min(max(1, record[3] - self.time_ms), TTL_MS_MAX)
             present = Content(record[0], ttl_ms)
-        result = command.execute(present, Content(batch.values[i], batch.ttls_ms.pop(i, None)))
+        result = command.execute(present, Content(batch.values[i] or b"", batch.ttls_ms.pop(i, None)))
         if result is None:
             return False
-        if result.value is not None and len(result.value) > self._sizes.value:
+        if len(result.value) > self._sizes.value:
             raise PreconditionFailed(f"the new value would exceed {self._sizes.value} bytes")
-        if command.returns_value and result.value is not None:
+        if command.returns_value:
             self.returned[i] = result.value
         batch.values[i] = result.value
         if result.ttl_ms is not None:
@@ -340,12 +340,14 @@ class Evaluator:
         else:
             key, argument = self.batch.keys[i], self.batch.values[i] or b""
             record = self._latest(key) if kind in COMMANDS else None
-            size = max(len(argument), 0 if record is None else len(record[0]))
+            size = len(argument)
+            if kind in COMMANDS:  # a result above the limit is refused, and a refused command keeps its argument
+                bound = COMMANDS[kind].result_bytes_max(0 if record is None else len(record[0]), size)
+                size = max(size, min(bound, self._sizes.value))
             self._log_room -= b.operation_bytes(key, None) + size + (b.CLIENT_BYTES if i and self.batch.clients else 0)
             if self._log_room < 0 or (record is not None and type(record[0]) is Unread):
                 return False
-            # A sum may have one more digit.
-            returned_bytes = size + 1 if kind in RETURNS_VALUE else 0
+            returned_bytes = size if kind in RETURNS_VALUE else 0
         self._reply_room -= max(0, returned_bytes - b.RESULT_VALUE_BYTES)
         # The first of several independent requests always fits, so the sender makes progress.
         return self._reply_room >= 0 or (i == 0 and not self.batch.indexes)

@@ -11,7 +11,8 @@ from typing import Any
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Mark
-from bus_kv.protocol.batch import KIND_NAMES, OUTCOME_NAMES, decode_batch, shown_client
+from bus_kv.protocol.batch import OUTCOME_NAMES, decode_batch, shown_client
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, Ranges
 from bus_kv.protocol.sql import DATA_VIEWS
 from bus_kv.protocol.transactions import read_held

@@ -19,9 +19,10 @@ from bus_kv.client.queries import BATCH, OPERATION, SCAN, Paged, TypedVerb, page
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
 from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.replies import OperationOutcome, OperationResult
 from bus_kv.protocol.requests import Body, given
-from bus_kv.protocol.verbs import OPERATIONS, parse_request_id
+from bus_kv.protocol.verbs import parse_request_id
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import Call, CommandFailed, file_failure
 from bus_kv.tools.cli.output import show, version_text
@@ -381,8 +382,8 @@ def _read_operations(file: str) -> list[Body]:
     for number, operation in enumerate(operations, start=1):
         if not isinstance(operation, dict) or "op" not in operation or "key" not in operation:
             raise MalformedRequest(f"operation {number} must be an object with op and key")
-        if operation["op"] not in OPERATIONS:
-            raise MalformedRequest(f"operation {number}: op must be one of {', '.join(OPERATIONS)}")
+        if operation["op"] not in KEY_VERBS:
+            raise MalformedRequest(f"operation {number}: op must be one of {', '.join(KEY_VERBS)}")
     return operations
 
 

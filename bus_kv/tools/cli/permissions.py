@@ -11,7 +11,8 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from bus_kv.protocol.verbs import OPERATIONS, VERBS
+from bus_kv.protocol.operations import KEY_VERBS
+from bus_kv.protocol.verbs import VERBS
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.subjects import Subjects, in_keyspace, is_id, keyspace_inbox
 from bus_kv.tools.cli.command import Call, UsageError
@@ -173,7 +174,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             keyspace_inbox(options.inbox_prefix, ">"),
             *callers,
             subjects.node_request("*"),
-            *[subjects.verb(verb, "*") + end for verb in OPERATIONS for end in ("", ".>")],  # relays to a busy primary
+            *[subjects.verb(verb, "*") + end for verb in KEY_VERBS for end in ("", ".>")],  # relays to a busy primary
             subjects.shard_read("*"),
             subjects.group_replicate("*"),
             subjects.node_inbox("*"),

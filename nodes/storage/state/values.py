@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import INLINE_BYTES_MAX
-from bus_kv.protocol.batch import DELETE, EXPIRE, PURGE
+from bus_kv.protocol.batch import DELETING
 from nodes.storage.schema import scalar
 
 Version: TypeAlias = tuple[bytes, int, int]
@@ -33,7 +33,7 @@ COLLECTED_BYTES_MAX = 256 << 20
 
 INLINE = f"if(octet_length(value) > {INLINE_BYTES_MAX}, NULL, value)"
 """Expression for what a row stores of a value."""
-IS_LARGE = {"kv": "(value IS NULL)", "oplog": f"(value IS NULL AND op NOT IN ({DELETE}, {EXPIRE}, {PURGE}))"}
+IS_LARGE = {"kv": "(value IS NULL)", "oplog": f"(value IS NULL AND op NOT IN {tuple(sorted(DELETING))})"}
 """The condition that a stored row has a large value, by table."""
 
 
@@ -92,7 +92,7 @@ def with_large(db: DuckDBPyConnection, rows: Any) -> Iterator[Any]:
     """Yield the parts of an Arrow table of `kv` or `oplog` rows, with their large values, about BATCH_BYTES of each."""
     is_large = pc.is_null(rows["value"])
     if "op" in rows.column_names:
-        is_large = pc.and_not(is_large, pc.is_in(rows["op"], pa.array([DELETE, EXPIRE, PURGE], pa.uint8())))
+        is_large = pc.and_not(is_large, pc.is_in(rows["op"], pa.array([*DELETING], pa.uint8())))
     places = pc.indices_nonzero(is_large).to_pylist() if rows.num_rows else []
     versions = zip(*[rows[name].filter(is_large).to_pylist() for name in ("key", "epoch", "seq")], strict=True)
     start, size, values = 0, 0, list[bytes | None]()

@@ -11,9 +11,8 @@ import pytest
 
 import bus_kv
 from bus_kv.knobs import TTL_MS_MAX
-from bus_kv.protocol.batch import EXPIRES_AT_MAX, PUT, Batch, decode_batch
+from bus_kv.protocol.batch import EXPIRES_AT_MAX, INCR, PUT, TOUCH, Batch, decode_batch
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S, run_module, start_fork, start_module

@@ -13,8 +13,8 @@ import msgspec.inspect as shape
 
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
+from bus_kv.protocol.batch import INCR, TOUCH
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
-from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
 from bus_kv.protocol.messages import heartbeat, inbox
@@ -23,6 +23,7 @@ from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
 from bus_kv.protocol.messages.events import OperationEvent, SuspectEvent
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.replication import NOTICES, AppendEntries
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange, checked_change, token_range
 from bus_kv.protocol.requests import DataRequest
@@ -338,7 +339,7 @@ def shapes(folder: Path) -> dict[str, str]:
     paths: dict[str, str] = {}
     for name, own in (types | _OTHERS).items():
         paths |= _flatten(name, "case", shape.type_info(own))
-    numbers = {f"operation kind {n}": f"case {name}" for n, name in b.KIND_NAMES.items()}
+    numbers = {f"operation kind {n}": f"case {name}" for n, name in KIND_NAMES.items()}
     return paths | numbers | dict(_columns(folder))
 
 

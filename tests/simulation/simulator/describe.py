@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError
-from bus_kv.protocol.batch import KIND_NAMES, decode_batch
+from bus_kv.protocol.batch import decode_batch
 from bus_kv.protocol.codec import decode_body, decode_cbor, unshaped
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, decode_entry
+from bus_kv.protocol.operations import KIND_NAMES
 
 if TYPE_CHECKING:
     from bus_kv.core.disk import Append

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.client.session import Session
 from bus_kv.coordination.port import batch_of
 from bus_kv.errors import BusKVError
-from bus_kv.protocol.commands import INCR
+from bus_kv.protocol.batch import INCR
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator, Sequence

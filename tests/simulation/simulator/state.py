@@ -36,6 +36,7 @@ from bus_kv.core.machine import Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.logged import logged_refreshes, seqs_taken
+from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
 from nodes.kv.dedup import FirstResult, Run, run_of
 from nodes.kv.table import extend
@@ -224,7 +225,7 @@ class Group:
 
     def _history(self, query: HistoryOf) -> list[VersionRow]:
         rows: list[VersionRow] = [
-            (epoch, seq, b.KIND_NAMES[kind], value, time_ms, b.shown_client(client), number)
+            (epoch, seq, KIND_NAMES[kind], value, time_ms, b.shown_client(client), number)
             for epoch, seq, kind, token, value, client, number, _, time_ms, *_ in self.oplog
             if token == query.key and (query.before is None or (epoch, seq) < query.before)
         ]

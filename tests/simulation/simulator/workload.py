@@ -12,6 +12,7 @@ from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed, fro
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.operations import KINDS
 from bus_kv.routing.atomic import FIRST_INDEX
 from bus_kv.routing.strategies import STRATEGIES
 from tests.chaos import history
@@ -236,7 +237,7 @@ class Workload:
             self._session.get(call.key, call, now_ns, consistency=level, keyspace=call.keyspace)
         else:
             self._session.write(
-                b.KINDS[call.verb],
+                KINDS[call.verb],
                 call.key,
                 call.argument,
                 call,
@@ -337,7 +338,7 @@ class Workload:
             return
         client, _, number = fields["request_id"].partition(":")
         values: list[bytes | None] = [] if call.argument is None else [call.argument]
-        kinds = bytes([b.KINDS[call.verb]])
+        kinds = bytes([KINDS[call.verb]])
         batch = b.Batch(kinds, [call.key], values, client, [int(number)])
         if call.if_absent or call.if_version:
             batch.conditions = {0: call.if_version}

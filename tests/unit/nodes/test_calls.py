@@ -16,6 +16,7 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor, encode_json
+from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.replies import result_of
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.verbs import decode_request, parse_request
@@ -141,7 +142,7 @@ def test_damaged_bodies_are_refused_or_read_like_the_general_parser_does(data: s
         ([b.GET], BatchReply(bytes([b.MISSING]), 0, [0])),
         ([b.PUT] * 2, BatchReply(bytes([b.CREATED, b.REPLACED]), 1, 5)),
         (
-            [b.DELETE, b.DELETE, b.KINDS["incr"]],
+            [b.DELETE, b.DELETE, KINDS["incr"]],
             BatchReply(bytes([b.ABSENT, b.DELETED, b.CREATED]), [1] * 3, [0, 5, 6], [None, None, b"7"]),
         ),
     ],

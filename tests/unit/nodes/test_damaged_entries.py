@@ -9,8 +9,7 @@ from msgspec.structs import replace
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.commands import TOUCH
+from bus_kv.protocol.batch import TOUCH, Batch
 from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, write_record
 from nodes.replication.local_log import LocalLog, Tail

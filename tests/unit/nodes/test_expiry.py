@@ -9,8 +9,8 @@ import pytest
 from bus_kv.core.disk import Ended
 from bus_kv.knobs import TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply
-from bus_kv.protocol.commands import INCR
+from bus_kv.protocol.batch import INCR, Batch, BatchReply
+from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
@@ -85,7 +85,7 @@ def test_an_expired_lock_is_free_despite_a_backlog(alone: Alone) -> None:
 
 def test_commands_and_gets_treat_expired_records_as_absent(alone: Alone) -> None:
     alone.log.clock_ms = 1050
-    touch, incr = b.KINDS["touch"], b.KINDS["incr"]
+    touch, incr = KINDS["touch"], KINDS["incr"]
     kinds = bytes([b.GET, touch, incr, b.DELETE])
     reply = alone.do(Batch(kinds, KEYS[:4], [None, None, b"1", None]))
     assert reply.outcomes == bytes([b.MISSING, b.ABSENT, b.CREATED, b.ABSENT])

@@ -12,8 +12,7 @@ from bus_kv.core.disk import ClientsOf, Drop, HistoryOf, Mark, RequestsOf
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import NUMBER_MAX, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import DELETE, GET, PUT, Batch, BatchReply
-from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.protocol.batch import DELETE, GET, INCR, PUT, TOUCH, Batch, BatchReply
 from bus_kv.protocol.logged import read_write
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, RangesChange
 from nodes.kv import dedup

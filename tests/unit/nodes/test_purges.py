@@ -9,8 +9,7 @@ import pytest
 from bus_kv.core.disk import ChangesRead, KeptVersions, Origin
 from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.commands import INCR
+from bus_kv.protocol.batch import INCR, Batch
 from bus_kv.protocol.messages.watch import KeyChanges
 from bus_kv.protocol.watch import Read, Segment
 from nodes.kv.changes import Changes

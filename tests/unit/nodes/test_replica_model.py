@@ -18,8 +18,7 @@ from bus_kv.core.disk import EntryRow, Flush, Flushed, KeysIn, Lookup
 from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply, Sizes
-from bus_kv.protocol.commands import TOUCH
+from bus_kv.protocol.batch import TOUCH, Batch, BatchReply, Sizes
 from bus_kv.protocol.ranges import HASH_BYTES, NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.shard_map import Member

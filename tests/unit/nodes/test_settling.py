@@ -8,6 +8,7 @@ import pytest
 
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, Batch, BatchReply, Sizes, joined, operation_bytes
+from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.transactions import COMMITTED, HOLD, NONE_LEFT, SETTLE, Step
 from nodes.kv.request import Request
 from tests.support.state import puts
@@ -73,7 +74,7 @@ def test_every_accepted_hold_can_be_settled(spare: int) -> None:
     for number, (key, size) in enumerate([(b"m", room // 2), (b"o", room // 2)], 1):
         group.do(Batch(bytes([b.PUT]), [key], [b"x" * size]), number)
     ttls_ms = {0: 10**6, 1: 10**6}
-    touch = Batch(bytes([b.KINDS["touch"]]) * 2, [b"m", b"o"], [None] * 2, ttls_ms=ttls_ms)
+    touch = Batch(bytes([KINDS["touch"]]) * 2, [b"m", b"o"], [None] * 2, ttls_ms=ttls_ms)
     is_held = not group.do(joined(step_batch(b"m", STEP), touch), 5).failures
     assert is_held == (spare == 6000)
     assert group.settle(6) == NONE_LEFT
@@ -83,7 +84,7 @@ def test_every_accepted_hold_can_be_settled(spare: int) -> None:
 def test_a_hold_is_settled_after_max_payload_was_reduced() -> None:
     group = Group()
     group.do(Batch(bytes([b.PUT]), [b"m"], [b"x" * 500_000]), 1)
-    touch = Batch(bytes([b.KINDS["touch"]]), [b"m"], [None], ttls_ms={0: 10**6})
+    touch = Batch(bytes([KINDS["touch"]]), [b"m"], [None], ttls_ms={0: 10**6})
     assert not group.do(joined(step_batch(b"m", STEP), touch), 2).failures
     group.trio.nodes["n1"].replica.store.sizes = Sizes(1 << 17)
     assert (group.settle(3), group.holds) == (NONE_LEFT, 0)

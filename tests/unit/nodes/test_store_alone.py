@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, Sizes
+from bus_kv.protocol.batch import INCR, TOUCH, Batch, Sizes
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.requests import ScanRequest
 from tests.support.store import Alone

@@ -12,6 +12,7 @@ from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.request import Request
@@ -134,7 +135,7 @@ def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     owner.change(lose=UPPER)
     owner.change(gain=UPPER)
     owner.flush()
-    owner.do(step(1, HOLD, Z, Batch(bytes([b.KINDS["incr"]]), [Z], [b"1"])))
+    owner.do(step(1, HOLD, Z, Batch(bytes([KINDS["incr"]]), [Z], [b"1"])))
     successor, told = Owner(), list[Any]()
     successor.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
     successor.commit()
@@ -172,7 +173,7 @@ def test_a_request_from_the_callback_of_a_reply_reads_the_values_that_it_needs()
     def execute(batch: Batch, on_reply: Any) -> None:
         owner.store.execute(Request(batch, batch.encode(), 1, 2**62, on_reply), on_reply)
 
-    touch = Batch(bytes([b.KINDS["touch"]]), [A], atomic=True)
+    touch = Batch(bytes([KINDS["touch"]]), [A], atomic=True)
     check = Batch(bytes([b.CHECK]), [A], conditions={0: None})
     execute(check, lambda *_: execute(touch, lambda reply, _: replies.append(reply)))
     while not replies:

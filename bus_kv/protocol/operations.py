@@ -1,0 +1,172 @@
+"""The operations of a batch. The table `OPERATIONS` has one row for each, and the rules about it follow from that row.
+
+A *command*, such as incr, computes the next content of a key from its current content. The primary executes it once and
+logs the result. Followers, the disk and a replay treat it as a put. So a new command needs only this file.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
+from typing import Annotated, Literal, NamedTuple
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from bus_kv import knobs
+from bus_kv.errors import PreconditionFailed
+from bus_kv.protocol.format import require_format
+
+# ---- arguments ----
+# A default outside its field's limits, such as `ttl_ms = 0`, means that the field was omitted.
+
+_TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
+NumberField = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+VersionField = tuple[NumberField, NumberField]
+
+
+class KeyArguments(Struct, forbid_unknown_fields=True):
+    key: Annotated[bytes, Meta(min_length=1, max_length=knobs.KEY_BYTES_MAX)]
+
+
+class WriteArguments(KeyArguments, kw_only=True):
+    if_version: VersionField | UnsetType | None = UNSET
+
+
+class PutArguments(WriteArguments):
+    value: bytes
+    ttl_ms: _TtlMs = 0
+    if_absent: bool = False
+
+
+class TouchArguments(WriteArguments):
+    ttl_ms: _TtlMs | None
+
+
+class RefreshArguments(WriteArguments):
+    if_version: VersionField
+    ttl_ms: _TtlMs
+
+
+class IncrArguments(WriteArguments):
+    by: int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")] = 1
+    """May be text, because CBOR without tags and many languages have no integers above 64 bits."""
+    ttl_ms: _TtlMs = 0
+
+
+# ---- commands ----
+
+_INTEGER = re.compile(rb"-?[0-9]+")
+_EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX)
+
+
+class Content(NamedTuple):
+    """The value and TTL of a key, or the operand and TTL of a command."""
+
+    value: bytes
+    ttl_ms: int | None
+    """Remaining time to live; None if the key does not expire."""
+
+
+class Command(NamedTuple):
+    execute: Callable[[Content | None, Content], Content | None]
+    """Maps the current content (None: absent) and the arguments to the next content (None: write nothing). Raises
+    PreconditionFailed."""
+    result_bytes_max: Callable[[int, int], int]
+    """Maps the lengths of the current value and of the operand to an upper bound of the next value's length."""
+    returns_value: bool = False
+    """Whether the reply carries the new value. A retry receives the same value."""
+
+
+def _touch(current: Content | None, arguments: Content) -> Content | None:
+    """Set or remove the TTL of an existing key."""
+    return None if current is None else Content(current.value, arguments.ttl_ms)
+
+
+def _incr(current: Content | None, arguments: Content) -> Content:
+    """Add to a decimal counter. The TTL argument applies only if this call creates the counter."""
+    by = _number(arguments.value, "the increment")
+    if current is None:
+        return Content(str(by).encode(), arguments.ttl_ms)
+    total = _EXACT.add(_number(current.value, "the value of the key"), by)
+    return Content(str(total).encode(), current.ttl_ms)
+
+
+def _number(digits: bytes, what: str) -> Decimal:
+    # A counter may fill a whole value. Decimal parses it in linear time; int is quadratic and has a digit limit.
+    if not _INTEGER.fullmatch(digits):
+        raise PreconditionFailed(f"{what} is not a decimal integer; read the key, or put a number")
+    return Decimal(digits.decode())
+
+
+_TOUCH = Command(_touch, lambda current, _: current)
+_INCR = Command(_incr, lambda current, by: max(current, by) + 1, returns_value=True)
+
+# ---- the table ----
+
+
+class OperationKind(NamedTuple):
+    number: int
+    """Its byte in `Batch.kinds`. The log stores it, so it never changes."""
+    name: str
+    """Its verb, and its name in history and SQL."""
+    effect: Literal["read", "put", "delete", "refresh", "none"]
+    """What it does to its key if it succeeds."""
+    first_format: int
+    """A cluster with an older format refuses it."""
+    arguments: type[KeyArguments] | None = None
+    """The fields of its verb. Without them it is no verb, and occurs only in columnar batches."""
+    operand: str = ""
+    """The argument that goes into `Batch.values`. The argument `value` is bytes; any other is converted to text."""
+    takes_ttl: bool = False
+    """Whether it may have a TTL. If the caller gives none, it gets the default TTL of its keyspace."""
+    command: Command | None = None
+    may_be_gathered: bool = True
+    """Whether a gateway may put the requests of several callers for this verb into one batch."""
+    may_join_transaction: bool = True
+    is_from_primary: bool = False
+    """Whether only a primary creates it. No client may send it."""
+
+
+OPERATIONS = (
+    OperationKind(0, "get", "read", 1, KeyArguments),
+    OperationKind(1, "put", "put", 1, PutArguments, operand="value", takes_ttl=True),
+    OperationKind(2, "delete", "delete", 1, WriteArguments),
+    # Also removes the history, even of an absent key. A transaction's participants would act after the reply (E1).
+    OperationKind(13, "purge", "delete", 2, WriteArguments, may_join_transaction=False),
+    OperationKind(5, "touch", "put", 1, TouchArguments, takes_ttl=True, command=_TOUCH),
+    # Extends the TTL of the version in its condition. It makes no version, so it takes no seq and has no history.
+    OperationKind(12, "refresh", "refresh", 2, RefreshArguments, takes_ttl=True, may_join_transaction=False),
+    OperationKind(6, "incr", "put", 1, IncrArguments, operand="by", takes_ttl=True, command=_INCR),
+    OperationKind(3, "expire", "delete", 1, is_from_primary=True),
+    # Encloses the deletes of one delete_prefix.
+    OperationKind(4, "erase", "none", 1, is_from_primary=True),
+    # Verifies a read of a transaction through its condition.
+    OperationKind(7, "check", "none", 1),
+    # Carries a transaction's identity. So it is evaluated once, and its outcome is the decision.
+    OperationKind(8, "txn", "none", 1),
+    # Is always refused, which uses up its identity.
+    OperationKind(9, "abort", "none", 1),
+    # A step of two-phase commit: see transactions.py.
+    OperationKind(10, "lock", "none", 1),
+    # Reads the version of a key or, if the key is absent, the position of the group's latest deletion. If two such
+    # reads agree, the key did not change between them.
+    OperationKind(11, "get_version", "read", 1),
+)
+KINDS = {row.name: row.number for row in OPERATIONS}
+KIND_NAMES = {row.number: row.name for row in OPERATIONS}
+KEY_VERBS = {row.name: row for row in OPERATIONS if row.arguments}
+COMMANDS = {row.number: row.command for row in OPERATIONS if row.command}
+RETURNS_VALUE = frozenset(kind for kind, command in COMMANDS.items() if command.returns_value)
+
+
+def kinds_where(condition: Callable[[OperationKind], object]) -> bytes:
+    """Return the numbers of the rows that meet the condition. `bytes.translate` tests a whole batch against them."""
+    return bytes([row.number for row in OPERATIONS if condition(row)])
+
+
+def require_kinds(format: int, kinds: bytes) -> None:
+    """Raise PreconditionFailed if a cluster of this format lacks one of these kinds of operation."""
+    for row in OPERATIONS:
+        if row.first_format > format and row.number in kinds:
+            require_format(format, row.first_format, row.name)
