@@ -335,7 +335,7 @@ class Replica:
                 return
             level = level if query.erase is None else "quorum"  # a write waits at any level
         read = partial(self._read_page, request, query, tokens)
-        store.held_reads.when_settled(tokens, level, request.deadline_ns, read, request.respond)
+        store.blocked_reads.when_settled(tokens, level, request.deadline_ns, read, request.respond)
 
     def _read_page(self, request: Request, query: HistoryRequest | ScanRequest, wanted: Ranges) -> None:
         store, level = self.store, query.consistency or "quorum"
@@ -354,19 +354,19 @@ class Replica:
             on_page(store.at_cuts.page(query, store.sizes.page))
         elif query.erase is not None:
             self._find_keys(request, query, wanted.pairs)
-        elif request.is_for_watch:  # the watch delivers what newer holds will write
+        elif request.is_for_watch:  # the watch delivers what newer intents will write
             self._scans.scan(query, on_page, request.deadline_ns)
         else:
             self._scan_one_moment(request, query, wanted, on_page)
 
     def _scan_one_moment(self, request: Request, query: ScanRequest, wanted: Ranges, on_page: OnPage) -> None:
-        """Read a page at a moment when its range has no hold, not even one that is newer than the request."""
-        holders = partial(self.store.held_reads.holders, wanted, query.consistency or "quorum")
+        """Read a page at a moment when its range has no intent, not even one that is newer than the request."""
+        holders = partial(self.store.blocked_reads.holders, wanted, query.consistency or "quorum")
 
         def on_read(page: ScanPage | CountPage | BusKVError) -> None:
             if isinstance(page, BusKVError) or not holders() or self.not_serving(request.epoch):
                 on_page(page)
-            else:  # a hold arrived while the page waited for the index or the disk
+            else:  # an intent arrived while the page waited for the index or the disk
                 self._query(request, query)
 
         if holders():

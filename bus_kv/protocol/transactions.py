@@ -33,8 +33,8 @@ Growth: TypeAlias = Mapping[bytes, int]
 """The bytes that operations add to each keyspace, by its prefix. They are negative if it shrinks."""
 
 NONE_LEFT = b"0"
-"""The value that SETTLE returns when the group has no further hold of the attempt."""
-HOLD, SETTLE, COMMITTED, FORGET, ABORTED = "hold", "settle", "decided", "settled", "aborted"
+"""The value that SETTLE returns when the group has no further intent of the attempt."""
+PREPARE, SETTLE, COMMITTED, FORGET, ABORTED = "hold", "settle", "decided", "settled", "aborted"
 ABORTED_BY_CONFLICT, ABORTED_BY_QUOTA = "conflict", "quota"
 ABORT_CAUSES_FORMAT = 3
 """The first format that has these two steps. Before it, every abort is ABORTED."""
@@ -64,14 +64,14 @@ def fingerprint(request: DataRequest) -> bytes:
 class Step(NamedTuple):
     """One step of two-phase commit. It is the value of a TXN_STEP operation or, for an abort, of an ABORT.
 
-    - HOLD, at a participant: store the rest of the batch and lock its keys.
-    - COMMITTED, at home: this attempt has committed; its holds are not settled yet.
+    - PREPARE, at a participant: store the rest of the batch and lock its keys.
+    - COMMITTED, at home: this attempt has committed; its intents are not settled yet.
     - ABORTED, at home: the transaction will never commit, because one of its conditions has failed.
     - ABORTED_BY_QUOTA and ABORTED_BY_CONFLICT: the same because of a quota, and for any other reason.
-    - SETTLE, at a participant: release the attempt's first hold, and apply its writes if `commit`.
-    - FORGET, at home: all holds are settled, so drop the COMMITTED step.
+    - SETTLE, at a participant: release the attempt's first intent, and apply its writes if `commit`.
+    - FORGET, at home: all intents are settled, so drop the COMMITTED step.
 
-    The log stores the fields by position, so their order must not change.
+    The log stores the fields by position, so their order must not change. It calls an intent "hold".
     """
 
     kind: str
@@ -86,7 +86,7 @@ class Step(NamedTuple):
     shards: list[Id] = []  # noqa: RUF012  # never changed
     """The first few shards involved, starting with the home shard."""
     took_ms: TimeMs = 0
-    """The time from the start of the transaction to this step. Recovery counts from the hold."""
+    """The time from the start of the transaction to this step. Recovery counts from the intent."""
     refused: bytes = b""
     """The token of the key that caused the abort."""
     trace: TraceContext | None = None
@@ -100,7 +100,7 @@ class Step(NamedTuple):
         return [(0, count, self.trace)] if self.trace else []
 
     def encode(self, growth: Growth | None = None) -> bytes:
-        """From format 3 on, a HOLD with a `growth` asks for that of its operations, and a COMMITTED has their sum."""
+        """From format 3 on, a PREPARE with a `growth` asks for that of its operations, and a COMMITTED has their sum."""
         more = {} if growth is None else {"growth": [*growth.items()]}
         return encode_cbor({"order": [*self], **more})
 
@@ -133,61 +133,62 @@ def check_steps(batch: Batch) -> None:
     for i, kind in enumerate(batch.kinds):
         value = batch.values[i] if kind == TXN_STEP and batch.values else None
         if kind == TXN_STEP and (i == 0 or value is not None):
-            held = {*batch.kinds[i + 1 :]}
+            prepared = {*batch.kinds[i + 1 :]}
             step = step_of(batch, i)
             growth_in(value)
-            if step.kind in (HOLD, COMMITTED) and not step.groups:
-                raise MalformedRequest("a hold or a decision must name its groups")
-            if step.kind == HOLD and (not held or held & {DECIDE, ABORT, TXN_STEP}):
-                raise MalformedRequest("a hold must be followed by reads and writes only")
+            if step.kind in (PREPARE, COMMITTED) and not step.groups:
+                raise MalformedRequest("a prepare or a decision must name its groups")
+            if step.kind == PREPARE and (not prepared or prepared & {DECIDE, ABORT, TXN_STEP}):
+                raise MalformedRequest("a prepare must be followed by reads and writes only")
 
 
-class Hold(NamedTuple):
+class Intent(NamedTuple):
+    """The operations that a participant has prepared. Their keys are locked until it applies or drops them."""
+
     step: Step
     batch: bytes
-    """The held operations, encoded."""
     time_ms: TimeMs = 0
-    """The log time at which the hold began."""
+    """The log time at which the intent began."""
 
     def encode(self) -> bytes:
         return encode_cbor([[*self.step], self.batch, self.time_ms])
 
 
-class Held(NamedTuple):
-    """The holds and unsettled decisions of a group, as stored in `Mark.held`."""
+class OpenTransactions(NamedTuple):
+    """The intents and unsettled decisions of a group, as stored in `Mark.held`."""
 
-    holds: list[Hold] = []  # noqa: RUF012  # never changed
+    intents: list[Intent] = []  # noqa: RUF012  # never changed
     decisions: list[Step] = []  # noqa: RUF012  # never changed
 
     def encode(self) -> bytes:
-        return encode_held([h.encode() for h in self.holds], [encode_cbor([*d]) for d in self.decisions])
+        return encode_open_transactions([h.encode() for h in self.intents], [encode_cbor([*d]) for d in self.decisions])
 
 
-def encode_held(holds: Sequence[bytes], decisions: Sequence[bytes]) -> bytes:
-    """Encode a `Held` from items that are already encoded."""
-    if not (holds or decisions):
+def encode_open_transactions(intents: Sequence[bytes], decisions: Sequence[bytes]) -> bytes:
+    """Encode a `OpenTransactions` from items that are already encoded."""
+    if not (intents or decisions):
         return b""
-    return b"".join([_HOLDS, cbor_array(holds), _DECISIONS, cbor_array(decisions)])
+    return b"".join([_INTENTS, cbor_array(intents), _DECISIONS, cbor_array(decisions)])
 
 
-_HOLDS, _DECISIONS = b"\xa2" + encode_cbor("holds"), encode_cbor("decisions")
+_INTENTS, _DECISIONS = b"\xa2" + encode_cbor("holds"), encode_cbor("decisions")
 
 
-def read_held(body: bytes) -> Held:
+def read_open_transactions(body: bytes) -> OpenTransactions:
     """Decode `Mark.held`. Raises MalformedRequest."""
     if not body:
-        return Held()
+        return OpenTransactions()
     fields = decode_cbor(body)
-    return shaped([fields.get("holds"), fields.get("decisions")], Held)
+    return shaped([fields.get("holds"), fields.get("decisions")], OpenTransactions)
 
 
 def without(body: bytes, lost: Ranges) -> bytes:
-    """Return `Mark.held` without the held operations on lost tokens."""
-    held = read_held(body)
-    holds = []
-    for hold in held.holds:
-        batch = decode_batch(hold.batch)
+    """Return `Mark.held` without the prepared operations on lost tokens."""
+    stored = read_open_transactions(body)
+    intents = []
+    for intent in stored.intents:
+        batch = decode_batch(intent.batch)
         own = [i for i, key in enumerate(batch.keys) if not lost.has(key)]
         if own:
-            holds.append(hold._replace(batch=batch.select(own).encode()))
-    return Held(holds, held.decisions).encode()
+            intents.append(intent._replace(batch=batch.select(own).encode()))
+    return OpenTransactions(intents, stored.decisions).encode()

@@ -416,11 +416,11 @@ class Router:
         if done:
             self.outstanding -= len(done)
             self._report(pending.select(done), [results[i] for i in done])
-        # A request's operations on one held key are retried together, so that they keep their order.
+        # A request's operations on one locked key are retried together, so that they keep their order.
         retries: dict[bytes | int, list[int]] = {}
         for i, failure in failures.items():
-            is_held = pending.is_one_request and isinstance(failure, Conflict) and failure.retriable
-            retries.setdefault(pending.batch.keys[i] if is_held else i, []).append(i)
+            is_locked = pending.is_one_request and isinstance(failure, Conflict) and failure.retriable
+            retries.setdefault(pending.batch.keys[i] if is_locked else i, []).append(i)
         for positions in retries.values():
             self._retry_later(pending.select(positions), failures[positions[0]], now_ns)
         if left:

@@ -1,8 +1,8 @@
-"""Read-only transactions over several groups, which hold no keys (T8).
+"""Read-only transactions over several groups, which lock no keys (T8).
 
 The node reads all values and versions, and then the versions again. If no version has changed, all keys had these
 values at one moment in between. A committed transaction is seen in all groups or in none, because reads wait for its
-holds.
+intents.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from nodes.context import Context
 from nodes.gateway.gateway import Gateway
 
 TRIES_MAX = 3
-"""After this many tries the transaction holds its keys, so that frequent writers cannot starve it."""
+"""After this many tries the transaction locks its keys, so that frequent writers cannot starve it."""
 
 
 @dataclass(slots=True)

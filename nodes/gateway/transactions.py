@@ -2,10 +2,10 @@
 
 The node that receives the request drives the transaction. This file follows its steps:
 
-1. Hold: each participant group evaluates its operations and locks their keys.
+1. Prepare: each participant group evaluates its operations and locks their keys.
 2. Decide: the home group commits the transaction together with its own operations, or records an abort.
 3. Reply to the client.
-4. Settle: the participants apply or drop their holds. Then the home group forgets the decision.
+4. Settle: the participants apply or drop their intents. Then the home group forgets the decision.
 
 Each step is an atomic batch for one group, which the gateway sends and retries. kv/locks.py is the groups' side. If the
 driving node dies, the primaries finish the transaction; see "recovery" below.
@@ -54,15 +54,15 @@ from nodes.kv.write import not_kept
 GroupId: TypeAlias = tuple[str, int]
 """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
 
-HOLD_TIMEOUT_NS = 250 * MILLISECOND_NS
-"""A participant queries the decision for a hold that is older than this."""
+INTENT_TIMEOUT_NS = 250 * MILLISECOND_NS
+"""A participant queries the decision for an intent that is older than this."""
 DECISION_TIMEOUT_NS = SECOND_NS
 """The home group's primary settles a decision that is older than this."""
 LIVE_NODE_FACTOR = 9
 """While the driving node is up, both timeouts are multiplied by this and extended by `Step.patience`. The node may only
 be slow, and a query aborts its transaction."""
 ORPHAN_MS = 5000
-"""How long a hold waits if its home group is deleted. A former member may still know of a commit."""
+"""How long an intent waits if its home group is deleted. A former member may still know of a commit."""
 RETRY_NS = 50 * MILLISECOND_NS
 FORGET_NS, FORGET_COUNT_MAX = 20 * MILLISECOND_NS, 256
 """FORGET steps are collected for this long and sent in batches of up to this size."""
@@ -106,10 +106,10 @@ class _Commit:
 
     txn: _Transaction
     step: Step
-    """The HOLD step. The other steps are derived from it."""
+    """The PREPARE step. The other steps are derived from it."""
     at_home: list[int]
     """The operations that the home group executes with the decision."""
-    held: list[list[list[int]]]
+    prepared: list[list[list[int]]]
     """The operations of each participant, in pieces that fit into a log entry."""
     results: list[OperationOutcome]
     growth: dict[bytes, int] | None
@@ -122,7 +122,7 @@ class _Commit:
 class Transactions(TimedComponent):
     """Drives transactions, and finishes the abandoned ones of the groups whose primary is this node.
 
-    `start` replies exactly once. Nothing here is durable: holds and decisions are in the groups' logs, so the loss of
+    `start` replies exactly once. Nothing here is durable: intents and decisions are in the groups' logs, so the loss of
     this node loses no outcome. For that, the node must call `watch` for each primary that has locks.
     """
 
@@ -137,7 +137,7 @@ class Transactions(TimedComponent):
         self._to_resend: list[tuple[Step, GroupId]] = []
         self._to_forget: list[Step] = []
         self._seen_ns: dict[str, dict[str, int]] = {}
-        """When recovery first saw a hold or decision, by group and attempt."""
+        """When recovery first saw an intent or decision, by group and attempt."""
 
     @property
     def is_busy(self) -> bool:
@@ -157,9 +157,9 @@ class Transactions(TimedComponent):
             txn.reply(refusal)
             return
         self._attempts.add(attempt.step.attempt)
-        for group, pieces in zip(attempt.step.groups[1:], attempt.held, strict=True):
-            self._hold(attempt, group, pieces)
-        if not attempt.held:
+        for group, pieces in zip(attempt.step.groups[1:], attempt.prepared, strict=True):
+            self._prepare(attempt, group, pieces)
+        if not attempt.prepared:
             self._commit(attempt)
 
     def _plan(self, txn: _Transaction) -> _Commit:
@@ -167,35 +167,35 @@ class Transactions(TimedComponent):
         request, batch, map = txn.request, txn.request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
         home = t.home_of(t.written(batch, batch.keyspaces), map.keyspaces)
-        home_shard = shard_of(home[1], home[0], map)
+        decider = shard_of(home[1], home[0], map)
         shards = [shard_of(*key, map) for key in zip(batch.keys, batch.keyspaces, strict=True)]
         by_group: dict[str, list[int]] = {}
         for i, shard in enumerate(shards):
             by_group.setdefault(shard.group, []).append(i)
-        assert home_shard.group in by_group, "T1: the home group owns a key of the transaction"
+        assert decider.group in by_group, "T1: the home group owns a key of the transaction"
         for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
             self._check_floor(map.groups[id], keyspace)
         client, number = self._node.request_ids.next()
         named = [map.keyspaces[name] for name in dict.fromkeys(batch.keyspaces)]
         growth = {keyspace.prefix: 0 for keyspace in named if keyspace.quota_bytes is not None and map.format >= 3}
-        held = {group: self._split(batch, indexes, len(growth)) for group, indexes in by_group.items()}
+        prepared = {group: self._split(batch, indexes, len(growth)) for group, indexes in by_group.items()}
         # If its operations do not fit beside the decision, the home group is a participant too.
-        at_home = sorted(held.pop(home_shard.group)[0]) if len(held[home_shard.group]) == 1 else []
-        pieces = max([len(own) for own in held.values()], default=1)
+        at_home = sorted(prepared.pop(decider.group)[0]) if len(prepared[decider.group]) == 1 else []
+        pieces = max([len(own) for own in prepared.values()], default=1)
         step = Step(
-            t.HOLD,
+            t.PREPARE,
             txn.id,
             attempt=f"{self._node.config.id}/{b.shown_client(client)}:{number}",  # clients can read it
             home=home,
-            groups=[(group, map.groups[group].created) for group in (home_shard.group, *held)],
-            shards=[*dict.fromkeys([shard.id for shard in (home_shard, *shards)])][:SHARDS_MAX],
+            groups=[(group, map.groups[group].created) for group in (decider.group, *prepared)],
+            shards=[*dict.fromkeys([shard.id for shard in (decider, *shards)])][:SHARDS_MAX],
             trace=batch.traces[0][2] if batch.traces else None,
-            patience=pieces + txn.extra_time_ns // HOLD_TIMEOUT_NS,
+            patience=pieces + txn.extra_time_ns // INTENT_TIMEOUT_NS,
         )
-        return _Commit(txn, step, at_home, [*held.values()], [{}] * len(batch), growth or None)
+        return _Commit(txn, step, at_home, [*prepared.values()], [{}] * len(batch), growth or None)
 
     def _check_floor(self, group: Group, keyspace: str) -> None:
-        """Refuse at once if a group has fewer disks than its floor (R13). Each hold would have to be settled later."""
+        """Refuse at once if a group has fewer disks than its floor (R13). Each intent would need resolving later."""
         map, floor = self._node.map, floor_of(keyspace, group, self._node.map)
         returned = sum([member.node in self._node.returned for member in group.members])
         if members_up(group, map) + returned < floor:
@@ -206,7 +206,7 @@ class Transactions(TimedComponent):
         node, longest = self._node, max(map(len, batch.keys))
         step_bytes = STEP_BYTES + GROUP_BYTES * len(node.map.groups) + GROWTH_BYTES * quotas + 3 * longest
         room = node.sizes.shared.batch - step_bytes
-        count_max = min(node.knobs.hold_operations_max, node.sizes.operations - FIRST_INDEX)
+        count_max = min(node.knobs.intent_operations_max, node.sizes.operations - FIRST_INDEX)
         if len(indexes) <= count_max and _size(batch, indexes) <= room:
             return [indexes]
         pieces: list[list[int]] = [[]]
@@ -223,19 +223,19 @@ class Transactions(TimedComponent):
             used += size
         return pieces
 
-    # ---- step 1: hold ----
+    # ---- step 1: prepare ----
 
-    def _hold(self, attempt: _Commit, group: GroupId, pieces: list[list[int]]) -> None:
+    def _prepare(self, attempt: _Commit, group: GroupId, pieces: list[list[int]]) -> None:
         """Send a participant the first of its remaining pieces. Sending all at once could overload its log."""
-        held = attempt.txn.request.batch.select(pieces[0])
-        head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode(attempt.growth and {}))
+        piece = attempt.txn.request.batch.select(pieces[0])
+        head = _single(b.TXN_STEP, (piece.keyspaces[0], piece.keys[0]), attempt.step.encode(attempt.growth and {}))
         on_vote = partial(self._on_vote, attempt, group, pieces)
-        self._send(group, joined(head, held), on_vote, txn=attempt.txn)
+        self._send(group, joined(head, piece), on_vote, txn=attempt.txn)
 
     def _on_vote(
         self, attempt: _Commit, group: GroupId, pieces: list[list[int]], results: list[OperationOutcome]
     ) -> None:
-        assert attempt.votes < len(attempt.held), "T2: each participant votes once"
+        assert attempt.votes < len(attempt.prepared), "T2: each participant votes once"
         refusal = failure_of(results, 1) or _add_growth(attempt.growth or {}, results[0])
         if refusal is None:
             for i, result in zip(pieces[0], results[1:], strict=True):
@@ -243,10 +243,10 @@ class Transactions(TimedComponent):
         elif attempt.refusal is None:
             self._record_refusal(attempt, refusal, results[0], pieces[0])
         if pieces[1:] and attempt.refusal is None:
-            self._hold(attempt, group, pieces[1:])
+            self._prepare(attempt, group, pieces[1:])
             return
         attempt.votes += 1
-        if attempt.votes < len(attempt.held):
+        if attempt.votes < len(attempt.prepared):
             return
         if attempt.refusal is None:
             self._commit(attempt)
@@ -265,8 +265,8 @@ class Transactions(TimedComponent):
     # ---- step 2: decide ----
 
     def _commit(self, attempt: _Commit) -> None:
-        """Ask the home group to commit. It refuses if one of its own operations fails, or after an earlier abort."""
-        assert (attempt.votes, attempt.refusal) == (len(attempt.held), None), "T3: all voted yes"
+        """Ask the home group to commit. It refuses if one of its operations fails, or after an earlier abort."""
+        assert (attempt.votes, attempt.refusal) == (len(attempt.prepared), None), "T3: all voted yes"
         step, request = self._decision(attempt, t.COMMITTED), attempt.txn.request
         decide = _single(b.DECIDE, step.home, t.fingerprint(request))
         batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode(attempt.growth)))
@@ -296,7 +296,7 @@ class Transactions(TimedComponent):
             self._record_refusal(attempt, failure, results[0], attempt.at_home)
             self._abort(attempt)
         else:
-            self._reply(attempt, failure)  # the outcome is unknown, so recovery settles the holds
+            self._reply(attempt, failure)  # the outcome is unknown, so recovery settles the intents
 
     def _abort(self, attempt: _Commit) -> None:
         """End an attempt that a group has refused."""
@@ -337,7 +337,7 @@ class Transactions(TimedComponent):
             self._restart(attempt)
             return
         if failure is not None and not failure.is_final:
-            self._reply(attempt, failure)  # recovery settles the holds
+            self._reply(attempt, failure)  # recovery settles the intents
             return
         refusal = attempt.refusal
         assert refusal is not None
@@ -353,7 +353,7 @@ class Transactions(TimedComponent):
         self._settle(attempt, commit=winner == attempt.step.attempt)
 
     def _restart(self, attempt: _Commit) -> None:
-        """Plan again because a key has moved. The holds are dropped now, since a handoff waits for them (T7)."""
+        """Plan again because a key has moved. The intents are dropped now, since a handoff waits for them (T7)."""
         node, txn = self._node, attempt.txn
         node.fetch_map()
         if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:
@@ -376,7 +376,7 @@ class Transactions(TimedComponent):
         self._settle_all(attempt.step._replace(kind=t.SETTLE, commit=commit))
 
     def _settle_all(self, step: Step) -> None:
-        """Make every participant apply or drop its holds. Recovery starts here too."""
+        """Make every participant apply or drop its intents. Recovery starts here too."""
         if step.attempt in self._settling:
             return
         self._settling[step.attempt] = []
@@ -396,7 +396,7 @@ class Transactions(TimedComponent):
             self._to_resend.append((step, group))
             self.timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
         elif failure is None and results[0].get("value") != t.NONE_LEFT:
-            # The group has another hold, or this was a repeat, whose reply has no count.
+            # The group has another intent, or this was a repeat, whose reply has no count.
             self._send_settle(step, group)
         else:
             finished = self._settling[step.attempt]
@@ -407,7 +407,7 @@ class Transactions(TimedComponent):
     def _finish(self, step: Step) -> None:
         """Let the home group forget a commit if every participant has settled. Otherwise recovery tries again."""
         finished = self._settling.pop(step.attempt)
-        assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its holds"
+        assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its intents"
         if step.commit and all(finished):
             self._to_forget.append(Step(t.FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
             self.timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
@@ -440,23 +440,23 @@ class Transactions(TimedComponent):
     # ---- recovery: primaries finish abandoned transactions ----
 
     def watch(self, group: str) -> None:
-        """Schedule a recovery check for a group whose primary is here and has holds or decisions."""
-        self.timers.start_once(group, self._node.now_ns + HOLD_TIMEOUT_NS)
+        """Schedule a recovery check for a group whose primary is here and has intents or decisions."""
+        self.timers.start_once(group, self._node.now_ns + INTENT_TIMEOUT_NS)
 
     def _recover(self, group: str, now_ns: int) -> None:
         replica = self._node.replicas.use_primary(group)
         before_ns = self._seen_ns.pop(group, {})
         if replica is None or not replica.store.locks:
             return
-        self.timers.start(group, now_ns + HOLD_TIMEOUT_NS)
+        self.timers.start(group, now_ns + INTENT_TIMEOUT_NS)
         table = replica.store.locks.committed
-        holds, decisions = [hold for hold, _ in table.holds.values()], [*table.decisions.values()]
-        ids = [hold.step.attempt for hold in holds] + [step.attempt for step in decisions]
+        intents, decisions = [intent for intent, _ in table.intents.values()], [*table.decisions.values()]
+        ids = [intent.step.attempt for intent in intents] + [step.attempt for step in decisions]
         seen_ns = self._seen_ns[group] = {id: before_ns.get(id, now_ns) for id in ids}
-        for hold in holds:
-            if self._claim_if_idle(seen_ns, hold.step, HOLD_TIMEOUT_NS):
-                took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
-                step = hold.step._replace(kind=t.ABORTED_BY_CONFLICT, took_ms=took_ms)
+        for intent in intents:
+            if self._claim_if_idle(seen_ns, intent.step, INTENT_TIMEOUT_NS):
+                took_ms = max(replica.log.clock_ms - intent.time_ms, 0)
+                step = intent.step._replace(kind=t.ABORTED_BY_CONFLICT, took_ms=took_ms)
                 self._abort_unless_decided(step, partial(self._on_recovered_decision, group, step))
         for step in decisions:
             if self._claim_if_idle(seen_ns, step, DECISION_TIMEOUT_NS):
@@ -466,7 +466,7 @@ class Transactions(TimedComponent):
         """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
         now_ns, node = self._node.now_ns, self._node.map.nodes.get(step.attempt.partition("/")[0])
         is_up = node is not None and node.state is not NodeState.DOWN
-        patient_ns = timeout_ns * LIVE_NODE_FACTOR + HOLD_TIMEOUT_NS * (step.patience - 1)
+        patient_ns = timeout_ns * LIVE_NODE_FACTOR + INTENT_TIMEOUT_NS * (step.patience - 1)
         idle_ns = patient_ns if is_up else timeout_ns
         if now_ns - seen_ns[step.attempt] < idle_ns:
             return False
@@ -482,7 +482,7 @@ class Transactions(TimedComponent):
             self._settle_locally(group, step._replace(kind=t.SETTLE, commit=winner == step.attempt))
 
     def _settle_locally(self, group: str, step: Step) -> None:
-        """Settle an attempt's holds one by one, as long as this node is the group's primary."""
+        """Settle an attempt's intents one by one, as long as this node is the group's primary."""
 
         def on_reply(_: Request, reply: BatchReply | BusKVError) -> None:
             if not isinstance(reply, BusKVError) and reply.values not in (None, [t.NONE_LEFT]):
@@ -514,8 +514,8 @@ class Transactions(TimedComponent):
     def _current_home(self, step: Step) -> tuple[GroupId, QualifiedKey | None]:
         """Return the group that knows the transaction's request id, and the home key unless its shard is deleted.
 
-        Only that group may decide about a hold (T5). The id moves with the home key, and stays in the group that
-        deletes the key's shard. After the dedup window a deleted range may be created in any group, so an old hold
+        Only that group may decide about an intent (T5). The id moves with the home key, and stays in the group that
+        deletes the key's shard. After the dedup window a deleted range may be created in any group, so an old intent
         queries its original home.
         """
         map, (name, key), original = self._node.map, step.home, step.groups[0]

@@ -175,16 +175,16 @@ class Handoffs(TimedComponent):
                 loss.deadline_ns += node.answer_within_ns
                 locks.closed = loss.handed.ranges
         node.replicas.try_use(loss.replica.id)  # apply committed entries first
-        is_held = self._has_transactions(loss.replica, loss.handed.ranges)
-        if is_held and node.now_ns < loss.deadline_ns:
+        is_locked = self._has_transactions(loss.replica, loss.handed.ranges)
+        if is_locked and node.now_ns < loss.deadline_ns:
             self.timers.start("give", node.now_ns + POLL_NS)
             return
-        if is_held and locks.closed:
+        if is_locked and locks.closed:
             self._keep_open_until_ns = node.now_ns + node.answer_within_ns
         locks.closed = NO_TOKENS
         del self._losses[loss.replica.id]
         for order in loss.orders:
-            if is_held:
+            if is_locked:
                 order.reply(Refused("transactions in the range are not settled"))
             elif replica := self._admit(order):  # role and log may have changed during the wait
                 handed = loss.handed._replace(epoch=replica.log.epoch)
@@ -192,11 +192,11 @@ class Handoffs(TimedComponent):
                 replica.change_ranges(change, partial(order.finish, replica))
 
     def _has_transactions(self, replica: Replica, ranges: Ranges) -> bool:
-        """Return whether the ranges contain a hold or an unsettled decision, committed or not."""
-        held, known = replica.store.locks.end, self._node.map.keyspaces
-        homes = [decision.home for decision in held.decisions.values()]
+        """Return whether the ranges contain an intent or an unsettled decision, committed or not."""
+        table, known = replica.store.locks.end, self._node.map.keyspaces
+        homes = [decision.home for decision in table.decisions.values()]
         tokens = [known[name].token_of(key) for name, key in homes if name in known]
-        tokens += [key for _, batch in held.holds.values() for key in batch.keys]
+        tokens += [key for _, batch in table.intents.values() for key in batch.keys]
         return any(map(ranges.has, tokens))
 
     # ---- the recipient ----

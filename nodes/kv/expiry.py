@@ -28,12 +28,12 @@ class Expiry:
         return NEVER_NS if next_ms == NEVER_MS or self._is_in_flight else self._store.log.ns_at(next_ms)
 
     def expire(self) -> None:
-        """Log a bounded number of expired records. Keys that are held (T6) or not owned (R11) must wait."""
+        """Log a bounded number of expired records. Keys that are locked (T6) or not owned (R11) must wait."""
         store, time_ms = self._store, self._store.log.clock_ms
         if time_ms < store.table.next_expiry_ms or self._is_in_flight:
             return
         keys = store.table.take_expired(time_ms, store.knobs.expire_batch_operations_max)
-        keys = [key for key in keys if store.ranges.served.has(key) and not store.locks.end.holds_key(key)]
+        keys = [key for key in keys if store.ranges.served.has(key) and not store.locks.end.is_locked(key)]
         records = zip(keys, store.latest(keys)[0], strict=True)
         if expired := {key: record for key, record in records if record and is_expired(key, record, time_ms, ())}:
             store.expire(expired)

@@ -12,7 +12,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, Batch, BatchReply
 from bus_kv.protocol.operations import COMMANDS
 from nodes.kv.dedup import DiskRuns
-from nodes.kv.locks import held_by_another
+from nodes.kv.locks import locked_by_another
 from nodes.kv.table import Known, Table
 
 Resume: TypeAlias = Callable[[str | None], None]
@@ -46,7 +46,7 @@ def get_reply(
     else:
         reply = read_reply(records, bytes_max)
     if blocked:
-        reply.failures = dict.fromkeys(blocked, held_by_another().to_body())
+        reply.failures = dict.fromkeys(blocked, locked_by_another().to_body())
     return reply
 
 

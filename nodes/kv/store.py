@@ -42,13 +42,13 @@ from bus_kv.protocol.logged import (
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange, checked_change, token_range
 from nodes.kv import write
+from nodes.kv.blocked_reads import BlockedReads
 from nodes.kv.dedup import DedupWindow, DiskRuns, FirstResult, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
-from nodes.kv.held_reads import HeldReads
 from nodes.kv.imports import Imports, import_record, read_import
 from nodes.kv.indexer import Indexer
 from nodes.kv.limits import WriteLimits
-from nodes.kv.locks import Locks, held_by_another
+from nodes.kv.locks import Locks, locked_by_another
 from nodes.kv.ownership import (
     KeySample,
     Ownership,
@@ -128,7 +128,7 @@ class _Parked:
     request: Request
     on_reply: OnReply
     batch: Batch
-    """The request's batch, including any held writes that it settles."""
+    """The request's batch, including any prepared writes that it settles."""
     size: int
     disk: DiskRuns | None = None
     """The earlier requests of its clients, if they have been read already."""
@@ -171,7 +171,7 @@ class Store:
         self.limits: WriteLimits | None = None
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
-        self.held_reads = HeldReads(self.locks, knobs.calls_max)
+        self.blocked_reads = BlockedReads(self.locks, knobs.calls_max)
         self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
         self.loader = Loader(group, self.table, query_disk)
         self.indexer = Indexer(group, self.table, self.ranges, self.flusher, knobs, query_disk, clock)
@@ -220,13 +220,13 @@ class Store:
             if self._try_park(parked):
                 self._held_back.append(parked)
             return
-        if self.locks:  # rare: transactions over several groups hold keys here
+        if self.locks:  # rare: transactions over several groups lock keys here
             if refusal := self.locks.refusal(batch):
                 request.respond(refusal)
                 return
-            # A SETTLE step applies the writes of one hold. Its retry must not apply those of a second hold.
+            # A SETTLE step applies the writes of one intent. Its retry must not apply those of a second intent.
             if batch.kinds[0] == b.TXN_STEP and not self._dedup.seen(batch, disk):
-                batch = self.locks.with_held_writes(batch)
+                batch = self.locks.with_prepared_writes(batch)
         if not self._serves(batch, request.last_handoff):
             request.respond(outside(self.group))
         elif batch.is_read:
@@ -246,9 +246,9 @@ class Store:
         if len(self._parked) > self.knobs.calls_max:
             request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
             return
-        blocked = self.held_reads.blocked_gets(batch) if self.locks.committed.holds else []
+        blocked = self.blocked_reads.blocked_gets(batch) if self.locks.committed.intents else []
         if blocked and batch.atomic:
-            request.respond(held_by_another())
+            request.respond(locked_by_another())
             return
         records, is_hot = self._committed(batch.keys)
         if not is_hot and (cold := self._cold(request, batch, records)):
@@ -280,13 +280,13 @@ class Store:
         return get_reply(batch, present, blocked, self.sizes.entry, last_delete)
 
     def _execute_write(self, request: Request, on_reply: OnReply, batch: Batch, disk: DiskRuns | None) -> None:
-        has_held_writes = batch is not request.batch
-        raw = batch.encode() if has_held_writes else request.raw
+        has_prepared_writes = batch is not request.batch
+        raw = batch.encode() if has_prepared_writes else request.raw
         if disk is not None and disk.flushes != self.table.flushes:
             disk = None  # requests from disk are valid only until the next flush ends (F3)
         old = self._dedup.cold(batch) if disk is None else []
         records, is_hot = self.latest(batch.keys)
-        # A repeated command needs no value, except for the vote of a hold.
+        # A repeated command needs no value, except for the vote of an intent.
         may_skip = not (is_hot or old) and batch.has_commands and batch.kinds[0] != b.TXN_STEP
         repeats = self._dedup.seen(batch, disk) if may_skip else ()
         cold = [] if is_hot else self._cold(request, batch, records, repeats)
@@ -313,7 +313,7 @@ class Store:
         is_new = evaluation.outcomes.count(b.REPEATED) < len(records)
         if is_new:
             self.append(batch, raw, evaluation, request.trace)
-        if has_held_writes:
+        if has_prepared_writes:
             evaluation.reply.cut(len(request.batch))
         on_reply(evaluation.reply, is_new)
 
@@ -520,7 +520,7 @@ class Store:
         self._uncommitted.clear()
         self._has_written = False
         self._fail_parked([*self._parked], self.unavailable(reason))
-        self.held_reads.fail_all(self.unavailable(reason))
+        self.blocked_reads.fail_all(self.unavailable(reason))
 
     # ---- step 4: flush, and other background work ----
 
@@ -547,14 +547,14 @@ class Store:
 
     def next_deadline_ns(self) -> int:
         parked_ns = min(map(_deadline_of, self._parked), default=NEVER_NS)
-        held_ns = self.held_reads.next_ns(self._clock()) if self.held_reads.waiting else NEVER_NS
-        return min(parked_ns, held_ns, self.flusher.next_ns(), self.indexer.retry_ns, self.at_cuts.next_ns)
+        blocked_ns = self.blocked_reads.next_ns(self._clock()) if self.blocked_reads.waiting else NEVER_NS
+        return min(parked_ns, blocked_ns, self.flusher.next_ns(), self.indexer.retry_ns, self.at_cuts.next_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         if late := [p for p in self._parked if p.request.deadline_ns <= now_ns]:
             self._fail_parked(late, self.unavailable("its disk does not respond"))
-        if self.held_reads.waiting:
-            self.held_reads.on_deadline(now_ns)
+        if self.blocked_reads.waiting:
+            self.blocked_reads.on_deadline(now_ns)
         if self.indexer.retry_ns <= now_ns:
             self.indexer.read_on()
         if self.at_cuts.next_ns <= now_ns:
@@ -573,7 +573,7 @@ class Store:
         cold = [i for i, record in enumerate(records) if record is UNKNOWN] if self.table.unindexed else []
         if batch.kinds.count(b.PUT) == len(records) or Unread not in [type(r[0]) for r in records if type(r) is tuple]:
             return cold
-        # Held writes are committed, so they apply even if max_payload was reduced since the hold.
+        # Prepared writes are committed, so they apply even if max_payload was reduced since the intent.
         command_bytes = self.sizes.entry if batch is request.batch else inf
         needed = values_needed(batch, records, self.sizes.entry, command_bytes, repeats)
         cold += [i for i in needed if type(records[i][0]) is Unread]
@@ -663,7 +663,7 @@ class Store:
 
     @property
     def is_waiting(self) -> bool:
-        return bool(self._parked or self.held_reads.waiting)
+        return bool(self._parked or self.blocked_reads.waiting)
 
     # ---- expiry ----
 
@@ -681,9 +681,9 @@ class Store:
         return max([self._time_ms, *[ended.time_ms for ended in self._set_back]])
 
     def is_expired(self, key: bytes, record: Known) -> bool:
-        """Return whether a committed record has expired. A held key does not expire (T6)."""
+        """Return whether a committed record has expired. A locked key does not expire (T6)."""
         is_due = is_expired(key, record, self._time_ms, self._set_back)
-        return is_due and not self.locks.committed.holds_key(key)
+        return is_due and not self.locks.committed.is_locked(key)
 
     def _expire_before(self, keys: Sequence[bytes], records: list[Known | None]) -> list[Known | None]:
         """Log the EXPIRE of expired records before a batch uses their keys (R5). Return `records` with these absent."""
@@ -696,7 +696,7 @@ class Store:
             for key, record in zip(keys, records, strict=True)
             if record is not None
             and is_expired(key, record, time_ms, self._set_back)
-            and not self.locks.end.holds_key(key)
+            and not self.locks.end.is_locked(key)
         }
         if not expired:
             return records
@@ -706,7 +706,7 @@ class Store:
     def expire(self, expired: dict[bytes, Known]) -> None:
         """Log an EXPIRE for each record, which must be the newest of its key."""
         locks = self.locks.end
-        assert not (locks and any(map(locks.holds_key, expired))), "T6: held keys do not expire"
+        assert not (locks and any(map(locks.is_locked, expired))), "T6: locked keys do not expire"
         versions = [(record[1], record[2]) for record in expired.values()]
         kinds = bytes([b.EXPIRE]) * len(expired)
         whole = Batch(kinds, [*expired], conditions=dict(enumerate(versions)))
@@ -720,7 +720,7 @@ class Store:
     # ---- changes of the group's ranges ----
 
     def change_ranges(self, change: RangesChange) -> None:
-        """Append a loss and a gain to the log. No later record writes a lost key or settles a hold on one."""
+        """Append a loss and a gain to the log. No later record writes a lost key or settles an intent on one."""
         assert change.version >= self.ranges.version, "H2: an older order is refused"
         record = LogRecord(RANGES, [*change], decoded=change)
         self.log.append(record, 2 * sum(map(len, (*change.lose, *change.gain))))

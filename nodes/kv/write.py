@@ -35,7 +35,7 @@ from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import (
     ABORTED_BY_CONFLICT,
     ABORTED_BY_QUOTA,
-    HOLD,
+    PREPARE,
     SETTLE,
     Growth,
     encode_growth,
@@ -44,12 +44,12 @@ from bus_kv.protocol.transactions import (
 )
 from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.limits import WriteLimits
-from nodes.kv.locks import LockTable, head_count, held_by_another, is_commit
+from nodes.kv.locks import LockTable, head_count, is_commit, locked_by_another
 from nodes.kv.read import fit_values
 from nodes.kv.table import Known, Writes, extend
 
 SETTLE_BYTES = KEY_BYTES_MAX + 1024
-"""Space reserved in the record of a hold, because the record that settles it may have a longer key and step."""
+"""Space reserved in the record of an intent, because the record that settles it may have a longer key and step."""
 
 _NO_WRITE = kinds_where(lambda row: row.effect == "none")
 """Operations that neither read a value nor change a key. The outcome MISSING means that they succeeded."""
@@ -145,7 +145,7 @@ class Evaluator:
         self._added: dict[int, _Added] = {}
         """By operation. It stays empty unless a limit needs it."""
         self._reports_growth = False
-        """Whether this is a hold that leaves the quotas to the home group."""
+        """Whether this is an intent that leaves the quotas to the home group."""
         self.epoch, self._first, self.time_ms = position
         self.seq = self._first - 1
         self._has_copies = bool(batch.clients) and has_copies(batch)
@@ -198,7 +198,7 @@ class Evaluator:
             return
         for i, kind in enumerate(batch.kinds):
             if i in blocked:
-                self._fail([i], held_by_another())
+                self._fail([i], locked_by_another())
                 continue
             if self._has_copies and i not in self.seen:
                 self._see_copy(i, digests)
@@ -368,24 +368,24 @@ class Evaluator:
     def _evaluate_step(self, digests: bytes) -> None:
         """Evaluate a step of a cross-group transaction. `Locks.refusal` has already checked for conflicts."""
         step = step_of(self._original, 0)
-        if step.kind == HOLD:
-            self._evaluate_hold(digests)
+        if step.kind == PREPARE:
+            self._evaluate_prepare(digests)
             return
-        if step.kind == SETTLE and not self.seen:  # return the number of remaining holds
+        if step.kind == SETTLE and not self.seen:  # return the number of remaining intents
             # The writes are committed, so they apply even if max_payload, free memory or a quota has shrunk.
             self._sizes, self._full_node, self._limits = b.Sizes(1 << 40), "", None
             self._log_room = self._reply_room = self._sizes.batch
             self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
         self._evaluate_each(digests)
 
-    def _evaluate_hold(self, digests: bytes) -> None:
+    def _evaluate_prepare(self, digests: bytes) -> None:
         """Compute the results that the operations will have if the transaction commits, but write nothing (T2)."""
         self._log_room -= SETTLE_BYTES
         self._reports_growth = growth_in(self.batch.values[0]) is not None
         self._evaluate_each(digests)
         if self._reports_growth and 0 not in self.failures:
-            self.returned[0] = encode_growth(self._growth_of_hold())
-        self.batch = self._original  # commands are executed again when the hold is settled
+            self.returned[0] = encode_growth(self._growth_of_intent())
+        self.batch = self._original  # commands are executed again when the intent is settled
         written: set[bytes] = set()
         for i, (kind, key) in enumerate(zip(self.batch.kinds, self.batch.keys, strict=True)):
             if kind not in (b.GET, *_NO_WRITE):
@@ -398,8 +398,8 @@ class Evaluator:
             self.writes = {}
             self.logged = bytearray([o if o == b.FOUND else b.MISSING for o in self.logged])
 
-    def _growth_of_hold(self) -> Growth:
-        """A vote is not stored. A repeat computes it again, which is exact because held keys do not change."""
+    def _growth_of_intent(self) -> Growth:
+        """A vote is not stored. A repeat computes it again, which is exact because locked keys do not change."""
         batch, first = self._original, self
         if self.seen:
             records, position = [self.before[key] for key in batch.keys], (self.epoch, self._first, self.time_ms)

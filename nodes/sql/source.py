@@ -45,7 +45,7 @@ class SqlSource(TimedComponent):
         super().__init__(node)
         self._beginning: dict[str, _Beginning] = {}
 
-    # ---- beginning: wait for holds, confirm the epoch, flush ----
+    # ---- beginning: wait for intents, confirm the epoch, flush ----
 
     def on_begin(self, request: SqlBegin, reply: Reply[SqlBegun]) -> None:
         node, id, groups = self._node, request.read, request.groups
@@ -66,7 +66,7 @@ class SqlSource(TimedComponent):
         self.timers.start(id, deadline_ns)
         for replica in replicas:
             confirm, fail = partial(self._confirm, read, replica), partial(self._on_confirmed, read, replica)
-            replica.store.held_reads.when_settled(Ranges.of([request.settled]), "quorum", deadline_ns, confirm, fail)
+            replica.store.blocked_reads.when_settled(Ranges.of([request.settled]), "quorum", deadline_ns, confirm, fail)
 
     def _confirm(self, read: _Beginning, replica: Replica) -> None:
         """Make sure that no later epoch has begun (R5)."""

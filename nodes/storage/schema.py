@@ -15,7 +15,7 @@ from bus_kv.protocol.batch import OUTCOME_NAMES, decode_batch, shown_client
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, Ranges
 from bus_kv.protocol.sql import DATA_VIEWS
-from bus_kv.protocol.transactions import read_held
+from bus_kv.protocol.transactions import read_open_transactions
 
 ROLLED_BACK = 255
 """Outcome of an operation that a failover has undone. It never appears in a log entry."""
@@ -148,16 +148,16 @@ VIEWS = {
     }
     for view, columns in DATA_VIEWS.items()
 }
-"""The views. Each column has a type and an expression over one group's rows in `kv_<n>`, `oplog`, `txns` or HELD."""
+"""The views. Each column has a type and an expression over one group's rows in `kv_<n>`, `oplog`, `txns` or LOCKS."""
 COUNTED = {"row": ("BOOLEAN", "true")}
 """A hidden first column. DuckDB reads the first column to count rows, and this one takes one bit per row."""
 
 
-HELD = """
+LOCKS = """
 (SELECT unnest(?::BLOB[]) AS key, unnest(?::UTINYINT[]) AS op, unnest(?::VARCHAR[]) AS txn_id,
     unnest(?::BIGINT[]) AS time_ms, unnest(?::VARCHAR[]) AS participants)
 """
-"""The relation under the view `locks`. `held_in` returns its parameters."""
+"""The relation under the view `locks`. `locks_in` returns its parameters."""
 
 
 # ---- expressions ----
@@ -246,10 +246,10 @@ def between(first: tuple[int, int], last: tuple[int, int], seq: str = "seq") -> 
     return f"{epochs} AND (epoch > {first[0]} OR {seq} >= {first[1]}) AND {up_to(last, seq)}"
 
 
-def held_in(body: bytes) -> list[list[Any]]:
-    """Decode `Mark.held` into the columns of HELD, with one row per operation that awaits a decision."""
+def locks_in(body: bytes) -> list[list[Any]]:
+    """Decode `Mark.held` into the columns of LOCKS, with one row per operation that awaits a decision."""
     rows = []
-    for step, encoded, time_ms in read_held(body).holds:
+    for step, encoded, time_ms in read_open_transactions(body).intents:
         batch, (client, number) = decode_batch(encoded), step.txn
         txn = (f"{shown_client(client)}:{number}", time_ms, ",".join(step.shards))
         rows += [(key, kind, *txn) for key, kind in zip(batch.keys, batch.kinds, strict=True)]
@@ -257,17 +257,17 @@ def held_in(body: bytes) -> list[list[Any]]:
 
 
 def unexpired(mark: Mark) -> tuple[str, list[Any]]:
-    """Return the condition for records that have not expired at the mark, and its parameters. Held keys never
+    """Return the condition for records that have not expired at the mark, and its parameters. Locked keys never
     expire."""
     expired = [f"expires_at <= {mark.time_ms}"]
     expired += [
         f"(epoch < {epoch} AND expires_at <= {time_ms} AND {within(ranges)})"
         for epoch, time_ms, ranges in mark.set_back
     ]
-    live, held = f"({' OR '.join(expired)}) IS NOT TRUE", held_in(mark.held)[0]
-    if not held:
+    live, locked = f"({' OR '.join(expired)}) IS NOT TRUE", locks_in(mark.held)[0]
+    if not locked:
         return live, []
-    return f"({live} OR key IN (SELECT unnest(?::BLOB[])))", [held]
+    return f"({live} OR key IN (SELECT unnest(?::BLOB[])))", [locked]
 
 
 # ---- DuckDB ----

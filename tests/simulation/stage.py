@@ -96,7 +96,7 @@ class Stage:
         return self.outcomes[handle]
 
     @property
-    def is_held(self) -> bool:
+    def is_locked(self) -> bool:
         """Whether any group still has holds or decisions, or lacks its primary."""
         groups = self.cluster.map().groups.values()
         copies = [self.cluster.replica(group.primary, group.id) for group in groups]

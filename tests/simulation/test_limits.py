@@ -37,7 +37,7 @@ def code_of(outcome: Any) -> str | None:
 
 @pytest.mark.parametrize("piece", [1000, 1])
 def test_an_atomic_request_counts_by_its_sum_in_each_keyspace(piece: int) -> None:
-    stage = Stage([*TWO_GROUPS, Layout("other", [], ["g2"])], hold_operations_max=piece)
+    stage = Stage([*TWO_GROUPS, Layout("other", [], ["g2"])], intent_operations_max=piece)
     fill(stage)
 
     def assert_refused(*ops: dict[str, Any]) -> None:
@@ -92,17 +92,17 @@ def test_each_group_judges_its_own_part_until_the_upgrade_is_finished() -> None:
     assert code_of(stage.request("txn", ops=[delete("a"), put("y", 1), delete("z")])) is None
 
 
-def test_a_transaction_is_settled_although_its_keyspace_has_filled_up_since_the_hold() -> None:
+def test_a_transaction_is_settled_although_its_keyspace_has_filled_up_since_the_intent() -> None:
     stage = Stage()
     stage.begin("client")
     replica = stage.cluster.replica(stage.participant.name, "g2")
     assert replica is not None
     handle = stage.send("txn", {"ops": [{"op": "put", "key": key, "value": "new"} for key in KEYS]})
     stage.world.run_until(stage.world.now_ns + 10**9, lambda: bool(replica.store.locks))
-    assert replica.store.locks.end.holds
+    assert replica.store.locks.end.intents
     replica.store.limits = WriteLimits({}, {stage.cluster.map().keyspaces["default"].prefix: "full"})
 
-    stage.until(lambda: handle in stage.outcomes and not stage.is_held, "the end of the transaction")
+    stage.until(lambda: handle in stage.outcomes and not stage.is_locked, "the end of the transaction")
     assert [stage.request("get", key=key)["value"] for key in KEYS] == [b"new", b"new"]
     assert stage.request("put", key="z2", value="new").code == "QUOTA_EXCEEDED"
 

@@ -15,7 +15,7 @@ from tests.simulation.planted.moves import (
     gain_with_one_part,
     gain_without_the_part,
     loss_does_not_wait_for_decisions,
-    loss_does_not_wait_for_holds,
+    loss_does_not_wait_for_intents,
     moved_again_during_a_handoff,
     part_before_the_commit,
     parts_dropped_at_the_end,
@@ -181,7 +181,7 @@ def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["s2", "s3"])
 def test_a_shard_moves_while_a_committed_transaction_is_not_settled(shard: str) -> None:
-    """The node that executes the transaction gets no replies. The home key is in s2, the held key in s3."""
+    """The node that executes the transaction gets no replies. The home key is in s2, the locked key in s3."""
     stage = Move()
     cluster = stage.cluster
     stage.order("g2", "s1")  # so both groups stay
@@ -326,7 +326,7 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
     ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
     moved_again_during_a_handoff: (test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
-    loss_does_not_wait_for_holds: (partial(unsettled, "s3"), "half of a transaction"),
+    loss_does_not_wait_for_intents: (partial(unsettled, "s3"), "half of a transaction"),
     loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
 }
 

@@ -13,7 +13,7 @@ from bus_kv.protocol.watch import Read
 from nodes.gateway.read_transactions import ReadOnlyTransactions
 from nodes.gateway.transactions import Transactions
 from nodes.kv import write
-from nodes.kv.held_reads import HeldReads
+from nodes.kv.blocked_reads import BlockedReads
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.write import Evaluator
 from tests.simulation.planted.search import expect_violation
@@ -24,39 +24,39 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def holds_do_not_block_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Holds do not block other writers."""
+def intents_do_not_block_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Intents do not block other writers."""
     monkeypatch.setattr(LockTable, "blocked", lambda self, batch, run="": [])
 
 
 def reads_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A read does not wait for a committed transaction that holds its key."""
-    monkeypatch.setattr(HeldReads, "blocked_gets", lambda self, batch: [])
-    # Delay the settling of holds.
+    """A read does not wait for a committed transaction that locks its key."""
+    monkeypatch.setattr(BlockedReads, "blocked_gets", lambda self, batch: [])
+    # Delay the settling of intents.
     monkeypatch.setattr(Transactions, "_settle", lambda self, run, *, commit: None)
 
 
-def _passes_holds(monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
+def _passes_intents(monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
     """Let the reads of one type of request skip the wait."""
-    when_settled = HeldReads.when_settled
+    when_settled = BlockedReads.when_settled
 
-    def skip(self: HeldReads, tokens: Any, level: str, deadline_ns: int, read: Any, fail: Any) -> None:
+    def skip(self: BlockedReads, tokens: Any, level: str, deadline_ns: int, read: Any, fail: Any) -> None:
         is_chosen = kind in map(type, getattr(read, "args", ()))
         when_settled(self, tokens, "one" if is_chosen else level, deadline_ns, read, fail)
 
-    monkeypatch.setattr(HeldReads, "when_settled", skip)
+    monkeypatch.setattr(BlockedReads, "when_settled", skip)
 
 
 def history_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    _passes_holds(monkeypatch, HistoryRequest)
+    _passes_intents(monkeypatch, HistoryRequest)
 
 
 def start_of_a_watch_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    _passes_holds(monkeypatch, Read)
+    _passes_intents(monkeypatch, Read)
 
 
 def values_of_a_watch_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    _passes_holds(monkeypatch, ScanRequest)
+    _passes_intents(monkeypatch, ScanRequest)
 
 
 def conflict_repeated_as_a_failed_condition(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,8 +79,8 @@ def only_the_home_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Transactions, "_settle", drop)
 
 
-def holds_lost_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restarted store ignores the holds in its mark."""
+def intents_lost_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restarted store ignores the intents in its mark."""
     init = Locks.__init__
     monkeypatch.setattr(Locks, "__init__", lambda self, encoded: init(self, b""))
     monkeypatch.setattr(run, "LIVENESS_NS", 10 * SECOND_NS)  # Otherwise the run takes minutes.
@@ -131,7 +131,7 @@ def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "promise"),
     [
-        (holds_do_not_block_writes, "liveness|linearizability|transaction|is not in the log"),
+        (intents_do_not_block_writes, "liveness|linearizability|transaction|is not in the log"),
         (reads_do_not_wait, "linearizability|transactions: "),
         (history_does_not_wait, "T6: a history misses"),
         (start_of_a_watch_does_not_wait, "T6: a watch misses"),
@@ -139,7 +139,7 @@ def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
         (conflict_repeated_as_a_failed_condition, "R6: a repeat got PRECONDITION_FAILED after CONFLICT"),
         (failed_condition_repeated_as_a_conflict, "R6: a repeat got CONFLICT after PRECONDITION_FAILED"),
         (only_the_home_group_applies, "transaction"),
-        (holds_lost_in_a_restart, "liveness|transaction|is not in the log"),
+        (intents_lost_in_a_restart, "liveness|transaction|is not in the log"),
         (reads_are_not_checked, "transactions: "),
         (versions_read_once, "transactions: "),
         (done_before_it_is_decided, "definite|transaction"),

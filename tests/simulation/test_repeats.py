@@ -113,9 +113,9 @@ def test_an_abort_by_recovery_is_a_conflict() -> None:
     stage, fields = Stage(), request_of("batch", "au")
     stage.begin("executor")
     stage.send("batch", fields, only=stage.executor.name)
-    stage.world.run_until(stage.world.now_ns + SECOND_NS, lambda: stage.is_held)
+    stage.world.run_until(stage.world.now_ns + SECOND_NS, lambda: stage.is_locked)
     stage.executor.crash()
-    stage.until(lambda: not stage.is_held, "the abort")
+    stage.until(lambda: not stage.is_locked, "the abort")
     assert codes(stage, "batch", fields) == {"CONFLICT"}
 
 
@@ -126,7 +126,7 @@ def test_a_lack_of_memory_is_no_decision(verb: str, keys: str, group: str) -> No
     with pytest.MonkeyPatch.context() as patch:
         limit(patch, group, "full_node", "n1")
         assert [codes(stage, verb, fields) for _ in range(2)] == [{"OVERLOADED"}] * 2
-    stage.until(lambda: not stage.is_held, "the end of the holds")
+    stage.until(lambda: not stage.is_locked, "the end of the intents")
     assert codes(stage, verb, fields) == {"OK"}
 
 

@@ -74,12 +74,12 @@ async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
 async def test_a_large_transaction_over_two_groups_commits(
     stage: Stage, keys: int, value_bytes: int, ns_per_byte: int
 ) -> None:
-    """The participant has one key. It must keep its hold while the home group works."""
+    """The participant has one key. It must keep its intent while the home group works."""
     epochs = [group.epoch for group in stage.cluster.map().groups.values()]
     slow_down(stage, ns_per_byte, b"-large-")
     names = [*[f"a-large-{i:05}" for i in range(keys - 1)], "z"]
     await commit(stage, [(name, b"v" * value_bytes) for name in names])
-    stage.until(lambda: not stage.is_held, "the end of the holds")
+    stage.until(lambda: not stage.is_locked, "the end of the intents")
     slow_down(stage, 0, b"")
     for name in (names[0], *names[-2:]):
         assert stage.request("get", key=name)["value"] == b"v" * value_bytes

@@ -229,15 +229,15 @@ def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(waits: bool, monk
     cluster = stage.cluster
     home = cluster.replica(stage.home.name, "g1")
     assert home is not None
-    stage.until(lambda: not stage.is_held, "no transactions")
+    stage.until(lambda: not stage.is_locked, "no transactions")
     monkeypatch.setattr("nodes.gateway.transactions.DECISION_TIMEOUT_NS", 3 * SECOND_NS)
     stage.send("txn", {"ops": [incr("a", 1), incr("z", 1, "other")]}, only=stage.executor.name)
     world = stage.world
     world.run_until(world.now_ns + SECOND_NS, done=lambda: bool(home.store.locks.end.decisions))
     stage.executor.crash()
-    monkeypatch.setattr("nodes.gateway.transactions.HOLD_TIMEOUT_NS", SECOND_NS)
+    monkeypatch.setattr("nodes.gateway.transactions.INTENT_TIMEOUT_NS", SECOND_NS)
     reveal(stage)
-    stage.until(lambda: not cluster.map().staged and not stage.is_held, "the reveal")
+    stage.until(lambda: not cluster.map().staged and not stage.is_locked, "the reveal")
     assert (stage.request("get", keyspace="other", key="z").get("value") == b"1") is waits
 
 

@@ -12,7 +12,7 @@ from nodes.gateway.transactions import Transactions
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.store import Store
 from nodes.replication.log import ReplicatedLog
-from tests.simulation.planted.ranges import lost_keys_stay_held
+from tests.simulation.planted.ranges import lost_keys_stay_locked
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.state import Group
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
@@ -42,7 +42,7 @@ def kill_at(stage: Stage, role: str, step: int) -> bool:
     fields = {"ops": operations, "request_id": f"txn-{role}:{step}"}
     first = stage.send("txn", fields, only=stage.executor.name)
     stage.world.on_trace = count
-    stage.until(lambda: not victim.alive or (first in stage.outcomes and not stage.is_held), "an end")
+    stage.until(lambda: not victim.alive or (first in stage.outcomes and not stage.is_locked), "an end")
     stage.world.on_trace = None
     if victim.alive:
         return False
@@ -69,7 +69,7 @@ def check(stage: Stage, value: bytes, replied: list[Any]) -> None:
     for outcome in replied:
         if isinstance(outcome, Conflict | dict):
             assert {isinstance(outcome, dict)} == {*found}, (stage.last_line, outcome)
-    stage.until(lambda: not stage.is_held, f"the end of all holds: {stage.last_line}")
+    stage.until(lambda: not stage.is_locked, f"the end of all intents: {stage.last_line}")
     for key in KEYS:
         assert "version" in stage.request("put", key=key, value="later"), stage.last_line
 
@@ -116,7 +116,7 @@ def test_a_transaction_that_a_slow_node_executes_is_not_aborted_by_others() -> N
 
     def pause_node(who: str, what: str) -> None:
         del who, what
-        if stage.is_held:
+        if stage.is_locked:
             stage.world.on_trace = None
             pause = partial(stage.executor.pause, 700 * MILLISECOND_NS)
             stage.world.at(stage.world.now_ns, pause)
@@ -166,12 +166,12 @@ def test_a_shard_is_split_between_the_keys_of_a_transaction() -> None:
         operations = [{"op": "put", "key": key, "value": f"{i}"} for key in keys]
         assert stage.request("txn", ops=operations)["committed"]
         assert {stage.request("get", key=key)["value"] for key in keys} == {b"%d" % i}
-        stage.until(lambda: cluster.is_serving and not stage.is_held, "the end of the split")
+        stage.until(lambda: cluster.is_serving and not stage.is_locked, "the end of the split")
     assert len(cluster.map().shards) == 22
 
 
 @pytest.mark.slow
-def test_a_held_key_is_deleted() -> None:
+def test_a_locked_key_is_deleted() -> None:
     """The key's shard is deleted at offsets of 0.5 ms. The other keys stay atomic, and the new shard is empty."""
     stage = Stage()
     cluster, client = stage.cluster, stage.begin("client")
@@ -203,7 +203,7 @@ def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
         del who, what
         replica = cluster.replica(home.name, "g1")
         assert replica is not None
-        if replica.store.locks.committed.decisions if is_committed else stage.is_held:
+        if replica.store.locks.committed.decisions if is_committed else stage.is_locked:
             stage.world.on_trace = None
             stage.world.at(stage.world.now_ns, stage.executor.crash)
 
@@ -217,7 +217,7 @@ def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
     stage.until(lambda: "version" in stage.request("put", key=KEYS[1], value="later"), "a free key")
 
 
-def test_a_lone_node_with_a_lowered_floor_releases_a_hold_whose_home_is_deleted() -> None:
+def test_a_lone_node_with_a_lowered_floor_releases_an_intent_whose_home_is_deleted() -> None:
     """The abort then names no key, and the home group has no shard that tells its floor."""
     stage = Move(min_copies=1)
     cluster = stage.cluster
@@ -228,7 +228,7 @@ def test_a_lone_node_with_a_lowered_floor_releases_a_hold_whose_home_is_deleted(
     stage.until(lambda: all(len(g.members) == 1 for g in cluster.map().groups.values()), "groups of one member")
     stage.until(lambda: cluster.is_serving, "the new epochs")
     stage.send("txn", {"ops": [{"op": "put", "key": key, "value": "both"} for key in KEYS]})
-    stage.world.run_until(stage.world.now_ns + SECOND_NS, lambda: stage.is_held)
+    stage.world.run_until(stage.world.now_ns + SECOND_NS, lambda: stage.is_locked)
     last.crash()
     stage.client.crash()
     cluster.start_node(last)
@@ -236,18 +236,18 @@ def test_a_lone_node_with_a_lowered_floor_releases_a_hold_whose_home_is_deleted(
     for shard in ("s1", "s2"):
         cluster.order(stage.client, "delete_shard", shard=shard, force=True)
     stage.until(lambda: not cluster.map().shards_of("g1"), "the deletion")
-    assert stage.is_held
+    assert stage.is_locked
     stage.until(lambda: isinstance(stage.request("put", key=KEYS[1], value="later"), dict), "a free key")
 
 
-def hold_dropped_without_a_decision(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A group drops an old hold without querying the decision."""
+def intent_dropped_without_a_decision(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group drops an old intent without querying the decision."""
     resolve = Transactions._recover
 
-    def drop(self: Transactions, *hold: Any) -> None:
+    def drop(self: Transactions, *intent: Any) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Transactions, "_abort_unless_decided", lambda *asked: asked[-1](None, None))
-            resolve(self, *hold)
+            resolve(self, *intent)
 
     monkeypatch.setattr(Transactions, "_recover", drop)
 
@@ -257,8 +257,8 @@ def decision_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LockTable, "_record_commit", lambda self, step: None)
 
 
-def holds_lost_at_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new primary forgets the holds of the old one."""
+def intents_lost_at_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new primary forgets the intents of the old one."""
     activate = ReplicatedLog.activate
 
     def forget(self: ReplicatedLog, group: GroupRecord) -> None:
@@ -273,9 +273,9 @@ def holds_lost_at_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "role"),
     [
-        (hold_dropped_without_a_decision, "executor"),
+        (intent_dropped_without_a_decision, "executor"),
         (decision_not_kept, "executor"),
-        (holds_lost_at_a_failover, "participant"),
+        (intents_lost_at_a_failover, "participant"),
     ],
 )
 def test_a_planted_bug_is_caught(
@@ -287,10 +287,10 @@ def test_a_planted_bug_is_caught(
 
 
 @pytest.mark.slow
-def test_a_hold_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    lost_keys_stay_held(monkeypatch)
+def test_an_intent_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost_keys_stay_locked(monkeypatch)
     with pytest.raises(AssertionError, match=r"R11|contradicts the reply"):
-        test_a_held_key_is_deleted()
+        test_a_locked_key_is_deleted()
 
 
 def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:

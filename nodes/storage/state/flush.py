@@ -441,7 +441,7 @@ def _operations_piece(batches: list[LoggedBatch]) -> Any:
         if batch.ttls_ms:
             expires_at += [None] * (begin - len(expires_at)) + b.expiries_ms(batch, logged.time_ms)
         client, own_numbers, head = batch.client, batch.numbers, logged.batch.kinds[0]
-        if head == b.TXN_STEP:  # held writes are recorded under the request_id of their transaction
+        if head == b.TXN_STEP:  # prepared writes are recorded under the request_id of their transaction
             client, number = step_of(logged.batch, 0).txn
             own_numbers = [number] * count
         clients += map(b.shown_client, batch.clients) if batch.clients else [b.shown_client(client)] * count

@@ -88,7 +88,7 @@ class Scans:
         parameters: list[Any] = []
         chosen = [_in_shards(view, shards, segment, ranges)]
         if view == "locks":
-            source, parameters = schema.HELD, schema.held_in(mark.held)
+            source, parameters = schema.LOCKS, schema.locks_in(mark.held)
         elif view == "kv":
             is_live, parameters = schema.unexpired(mark)
             chosen.append(is_live)

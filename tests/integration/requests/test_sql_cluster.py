@@ -20,7 +20,7 @@ import pytest_asyncio
 
 from bus_kv.errors import BusKVError, KeyspaceUnknown, SqlRefused
 from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined
-from bus_kv.protocol.transactions import HOLD, Step
+from bus_kv.protocol.transactions import PREPARE, Step
 from tests.support.cluster import Cluster, assert_failure, cluster_on, flush, until
 from tests.support.command import DEADLINE_S
 from tests.support.maps import WHOLE
@@ -162,10 +162,10 @@ async def test_a_row_may_be_larger_than_a_message(db: Client) -> None:
     await db.delete_many(["big", "kbig", "zbig"])
 
 
-async def hold(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes], shards: list[str]):
-    """Imitate a node that dies after it has placed a hold in s3."""
+async def prepare(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes], shards: list[str]):
+    """Imitate a node that dies after it has placed an intent in s3."""
     groups = [(group.id, group.epoch) for group in (await db.map()).groups]
-    step = Step(HOLD, (key.decode(), 1), key.decode(), home, groups, shards=shards)
+    step = Step(PREPARE, (key.decode(), 1), key.decode(), home, groups, shards=shards)
     batch = joined(Batch(bytes([TXN_STEP]), [key], [step.encode()]), Batch(bytes([PUT]), [key], [b""]))
     batch.client, batch.numbers, batch.indexes = key.decode(), [1, 1], [0, 1]
     epoch = (await cluster.shard("s3"))["epoch"]
@@ -174,12 +174,12 @@ async def hold(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes]
 
 @pytest.mark.slow
 async def test_a_query_sees_all_writes_of_an_acknowledged_transaction(cluster: Cluster, db: Client) -> None:
-    """The participants apply them after the reply, so a query waits for the holds that it finds."""
+    """The participants apply them after the reply, so a query waits for the intents that it finds."""
     for i in range(5):
         await db.call("txn", {"ops": [{"op": "put", "key": k, "value": f"{i}"} for k in "akz"]})
         found = await db.sql("SELECT value_text FROM kv WHERE key IN ('a', 'k', 'z')")
         assert found.rows == [[f"{i}"]] * 3
-    await hold(cluster, db, b"zheld", ("default", b"a"), ["s1", "s3"])
+    await prepare(cluster, db, b"zheld", ("default", b"a"), ["s1", "s3"])
     held = "SELECT count(*) FROM locks WHERE key = 'zheld' AND EXISTS (FROM kv)"
     assert (await db.sql(held)).rows == [[0]]
 
@@ -247,7 +247,7 @@ async def test_a_query_in_a_keyspace_sees_nothing_else(cluster: Cluster, db: Cli
         stale = {"key": "secret", "keyspace": "other", "version": None}
         put = {"op": "put", "key": home, "value": "1"}
         assert (await cluster.bus.final("txn", reads=[stale], ops=[put])).code == "CONFLICT"
-    await hold(cluster, db, b"zlocked", ("other", b"secret"), [foreign, "s3"])
+    await prepare(cluster, db, b"zlocked", ("other", b"secret"), [foreign, "s3"])
 
     async def seen(view: str, keyspace: str | None) -> str:
         where = "WHERE coalesce(key_text, '') !~ '.*(/|big).*'" if view != "shards" else ""

@@ -10,7 +10,7 @@ import pytest_asyncio
 from bus_kv.errors import Conflict
 from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined, shown_client
 from bus_kv.protocol.shard_map import from_public
-from bus_kv.protocol.transactions import HOLD, Step
+from bus_kv.protocol.transactions import PREPARE, Step
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on, until
 from tests.support.replicas import NO_DETECTION
@@ -86,17 +86,17 @@ async def test_an_aborted_transaction_names_the_conflicting_key(db: Client, chan
 
 
 async def test_an_abandoned_transaction_is_aborted_and_settled(db: Client, cluster: Cluster) -> None:
-    """Imitate a node that dies after it has placed a hold and before it requests the decision."""
+    """Imitate a node that dies after it has placed an intent and before it requests the decision."""
     await db.put("zebra", "before")
     home, other = (await shards(db, "apple", "zebra")).split(",")
     groups = [(group.id, group.epoch) for group in (await db.map()).groups]
-    order = Step(HOLD, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
+    order = Step(PREPARE, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
     lock = Batch(bytes([TXN_STEP]), [b"zebra"], [order.encode()])
-    hold = joined(lock, Batch(bytes([PUT]), [b"zebra"], [b"never"]))
-    hold.client, hold.numbers, hold.indexes = "node", [1, 1], [0, 1]
+    intent = joined(lock, Batch(bytes([PUT]), [b"zebra"], [b"never"]))
+    intent.client, intent.numbers, intent.indexes = "node", [1, 1], [0, 1]
     epoch = (await cluster.shard("s2"))["epoch"]
     subject = "shard.s2.request"
-    await cluster.bus.ok(subject, codec="cbor", epoch=epoch, batch=hold.encode())
+    await cluster.bus.ok(subject, codec="cbor", epoch=epoch, batch=intent.encode())
 
     id = f"{shown_client('left')}:1"
 

@@ -89,7 +89,7 @@ GROUP = Group(
 RANGE, HASH = Keyspace(identity=11), Keyspace("hash", 5, "all", 2, True, 12)
 OWNED = Ranges(token_range(RANGE.prefix, b"a", b"m"))
 STEP = t.Step(
-    t.HOLD,
+    t.PREPARE,
     ("client", 9),
     "n1-attempt",
     ("default", b"a"),
@@ -195,7 +195,7 @@ def _content(logged: LoggedBatch) -> LoggedBatch:
 
 def _positional() -> dict[str, Sample]:
     batch = b.Batch(bytes([b.PUT]), [b"a"], [b"v"])
-    held = t.Held([t.Hold(STEP, batch.encode(), TIME_MS)], [STEP._replace(kind=t.COMMITTED)])
+    held = t.OpenTransactions([t.Intent(STEP, batch.encode(), TIME_MS)], [STEP._replace(kind=t.COMMITTED)])
     (start, end), middle = token_range(RANGE.prefix), RANGE.token_of(b"m")
     cursor = Cursor(1, 11, [Segment(start, middle, (7, 11, 9)), Segment(middle, end, None)], 1)
     layout = Layout().cleared("g1").gained("g1", 1, OWNED)
@@ -216,7 +216,7 @@ def _positional() -> dict[str, Sample]:
         "heartbeat request": heartbeat.HEARTBEAT_REQUEST,
     }
     return {name: Sample(body, bytes, body) for name, body in fixed.items()} | {
-        "held": Sample(held.encode(), t.read_held, held),
+        "held": Sample(held.encode(), t.read_open_transactions, held),
         "cursor": Sample(cursor.encode().encode(), lambda text: Cursor.decode(text.decode()), cursor),
         "layout": Sample(layout.encode(), decode_layout, layout),
         "batch reply": Sample(

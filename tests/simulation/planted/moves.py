@@ -119,7 +119,7 @@ def moved_again_during_a_handoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Handoffs, "_obstacle_to", lambda *_: "")
 
 
-def loss_does_not_wait_for_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+def loss_does_not_wait_for_intents(monkeypatch: pytest.MonkeyPatch) -> None:
     _wait_only_for("decisions", monkeypatch)
 
 

@@ -92,7 +92,7 @@ def deleted_records_stay_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Table, "lose", lambda self, lost: None)
 
 
-def lost_keys_stay_held(monkeypatch: pytest.MonkeyPatch) -> None:
+def lost_keys_stay_locked(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction is settled with keys that its group has lost since."""
     for name in ("lose", "lose_at_end"):
         monkeypatch.setattr(Locks, name, lambda self, lost: None)

@@ -168,7 +168,7 @@ class Replay:
 
     def _pass_time(self, committed_ns: int) -> None:
         for key, (version, expires_at) in self._expiring.items():
-            if expires_at <= self._time_ms and not self._held.holds_key(key):
+            if expires_at <= self._time_ms and not self._held.is_locked(key):
                 self._ended.setdefault(version, committed_ns)
 
     def _change_ranges(self, entry: LogEntry, committed_ns: int) -> None:
@@ -226,7 +226,7 @@ class Replay:
                     if not (is_due or version in self._ended):
                         raise Violation(f"R5: {version} of {key!r} has expired before its end")
                     self._ended.setdefault(version, committed_ns)
-                elif (is_due and not self._held.holds_key(key)) or version in self._ended:
+                elif (is_due and not self._held.is_locked(key)) or version in self._ended:
                     raise Violation(f"R5: {key!r} was written, and {version} has no EXPIRE")
             if record is not None and record[3] is not None:
                 self._expiring[key] = (record[1], record[2]), record[3]
@@ -239,7 +239,7 @@ class Replay:
             self._logs.written[version].refreshes.append((position, at_ms))
             current, expires_at = self._expiring.get(key, (None, 0))
             if current == version:
-                if version in self._ended or (expires_at <= logged.time_ms and not self._held.holds_key(key)):
+                if version in self._ended or (expires_at <= logged.time_ms and not self._held.is_locked(key)):
                     raise Violation(f"R14: {version} of {key!r} was refreshed after its end")
                 self._expiring[key] = version, max(expires_at, at_ms)
 

@@ -13,7 +13,7 @@ from bus_kv.protocol.batch import INCR, Batch, BatchReply
 from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.transactions import HOLD, SETTLE, Step
+from bus_kv.protocol.transactions import PREPARE, SETTLE, Step
 from nodes.kv.expiry import Expiry
 from nodes.kv.scan import PageReader
 from nodes.kv.table import is_expired
@@ -108,7 +108,7 @@ def test_version_reads_differ_if_a_key_was_created_and_expired_in_between(alone:
     assert versions() != before
 
 
-def test_a_held_key_does_not_expire(alone: Alone) -> None:
+def test_a_locked_key_does_not_expire(alone: Alone) -> None:
     def order(what: str) -> bytes:
         return Step(what, ("client", 1), "run", ("default", b"a"), [("g1", 0)]).encode()
 
@@ -118,7 +118,7 @@ def test_a_held_key_does_not_expire(alone: Alone) -> None:
         batch.indexes, batch.atomic = [*range(count)], True
         return alone.do(batch)
 
-    assert not do([b.TXN_STEP, b.GET], [order(HOLD), None], 1).failures
+    assert not do([b.TXN_STEP, b.GET], [order(PREPARE), None], 1).failures
     alone.log.clock_ms = 1050
     expiry = Expiry(alone.store)
     for _ in KEYS:

@@ -10,7 +10,7 @@ from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import to_document
-from nodes.kv.locks import held_by_another
+from nodes.kv.locks import locked_by_another
 from nodes.status.heartbeats import heartbeat_of
 from nodes.status.reports import health
 from tests.support.gateway import Gateway
@@ -86,7 +86,7 @@ def test_a_reply_with_a_failure_of_no_operation_is_dropped() -> None:
     assert (gateway.answers, gateway.node.dropped.counts) == ([], {"answer": 1})
 
 
-def test_operations_of_a_batch_on_a_held_key_are_retried_together() -> None:
+def test_operations_of_a_batch_on_a_locked_key_are_retried_together() -> None:
     """Otherwise the get could overtake the put (seed 7249)."""
     gateway = Gateway()
     node = gateway.node
@@ -94,7 +94,7 @@ def test_operations_of_a_batch_on_a_held_key_are_retried_together() -> None:
     request = DataRequest("batch", "default", "quorum", ("c", 1), batch)
     node.gateway.start(request, gateway.now_ns, gateway.answers.append)
     gateway.later(0)
-    failures = [[i, held_by_another().to_body()] for i in (0, 2)]
+    failures = [[i, locked_by_another().to_body()] for i in (0, 2)]
     reply = {"outcomes": bytes([0, b.MISSING, 0]), "epochs": 2, "seqs": 0, "failures": failures}
     node.step(Responded(gateway.asked[0], encode_cbor({"batch": reply})), gateway.now_ns)
     node.on_deadline(gateway.now_ns + SECOND_NS // 2)

@@ -16,7 +16,7 @@ from bus_kv.protocol.batch import Batch, Sizes, joined
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.transactions import HOLD, Step
+from bus_kv.protocol.transactions import PREPARE, Step
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
@@ -98,7 +98,7 @@ def test_a_repeat_returns_the_version_and_extends_nothing(alone: Alone) -> None:
 
 
 def test_a_refresh_passes_the_readers_of_a_transaction_but_not_its_writers(alone: Alone) -> None:
-    step = Step(HOLD, ("client", 1), "run", ("default", b"a"), [("g1", 0)])
+    step = Step(PREPARE, ("client", 1), "run", ("default", b"a"), [("g1", 0)])
     held = Batch(bytes([b.CHECK, b.PUT]), KEYS[:2], [None, b"w"], conditions={0: (1, 1)})
     assert not alone.do(joined(Batch(bytes([b.TXN_STEP]), KEYS[:1], [step.encode()]), held)).failures
     reply = alone.do(refreshing(KEYS[:2], 500))

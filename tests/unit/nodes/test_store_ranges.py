@@ -14,7 +14,7 @@ from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange
-from bus_kv.protocol.transactions import HOLD, SETTLE, Step
+from bus_kv.protocol.transactions import PREPARE, SETTLE, Step
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from tests.simulation.simulator.state import Group
@@ -112,21 +112,21 @@ def test_a_range_that_is_gained_again_is_empty_and_knows_its_requests(owner: Own
     assert (owner.get(Z), [*owner.disk.rows]) == (None, [A])
 
 
-def test_a_hold_of_a_lost_key_writes_nothing(owner: Owner) -> None:
+def test_an_intent_of_a_lost_key_writes_nothing(owner: Owner) -> None:
     def carry(number: int, what: str, *held: Batch) -> None:
         order = Step(what, ("client", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
         batch = joined(Batch(bytes([b.TXN_STEP]), [A], [order.encode()]), *held)
         batch.client, batch.numbers, batch.indexes = ("driver", [number] * len(batch), [*range(len(batch))])
         assert not owner.do(batch).failures
 
-    carry(1, HOLD, puts([A, Z], b"held"))
+    carry(1, PREPARE, puts([A, Z], b"held"))
     owner.change(lose=UPPER)
     carry(2, SETTLE)
     owner.flush()
     assert (owner.get(A), owner.sizes, owner.disk.mark.held) == (b"held", (1, 5), b"")
 
 
-def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
+def test_an_intent_is_not_settled_against_lost_records(owner: Owner) -> None:
     def step(number: int, what: str, key: bytes, *held: Batch) -> Batch:
         order = Step(what, ("t", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
         batch = joined(Batch(bytes([b.TXN_STEP]), [key], [order.encode()]), *held)
@@ -135,7 +135,7 @@ def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     owner.change(lose=UPPER)
     owner.change(gain=UPPER)
     owner.flush()
-    owner.do(step(1, HOLD, Z, Batch(bytes([KINDS["incr"]]), [Z], [b"1"])))
+    owner.do(step(1, PREPARE, Z, Batch(bytes([KINDS["incr"]]), [Z], [b"1"])))
     successor, told = Owner(), list[Any]()
     successor.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
     successor.commit()
@@ -161,7 +161,7 @@ def test_a_replica_recounts_if_its_snapshot_lacks_lost_rows(owner: Owner) -> Non
 
 
 def test_a_request_from_the_callback_of_a_reply_reads_the_values_that_it_needs() -> None:
-    """Recovery settles a held touch in the callback of its query, whose lookup has not read the value."""
+    """Recovery settles a prepared touch in the callback of its query, whose lookup has not read the value."""
     writer = Owner()
     writer.change(gain=Ranges(WHOLE))
     writer.flush()

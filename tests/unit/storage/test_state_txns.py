@@ -12,7 +12,7 @@ from bus_kv.core.disk import Ended, HistoryOf, Mark, ShardBounds
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, position_of, prefix_of, token_range
-from bus_kv.protocol.transactions import ABORTED, COMMITTED, HOLD, SETTLE, Held, Hold, Step
+from bus_kv.protocol.transactions import ABORTED, COMMITTED, PREPARE, SETTLE, Intent, OpenTransactions, Step
 from tests.support.maps import PREFIX, WHOLE
 from tests.support.state import S1, State, Writer, puts, tokens, transfer
 
@@ -117,7 +117,7 @@ def test_an_abort_that_any_client_may_send_breaks_nothing(state: State, value: A
     assert reported(state) == [[f"{SHOP}:1", "aborted", "s1", 0, None]]
 
 
-def test_held_writes_get_the_request_id_of_their_transaction(state: State) -> None:
+def test_prepared_writes_get_the_request_id_of_their_transaction(state: State) -> None:
     settle = one(b.TXN_STEP, b"x", STEP._replace(kind=SETTLE, commit=True).encode())
     batch = numbered(1, settle, puts(tokens(b"x", b"y")))
     batch.client = "a node"
@@ -129,11 +129,11 @@ def test_held_writes_get_the_request_id_of_their_transaction(state: State) -> No
 
 
 @pytest.mark.parametrize("policy", ["range", "hash"])
-def test_held_keys_are_listed(state: State, policy: str) -> None:
+def test_locked_keys_are_listed(state: State, policy: str) -> None:
     prefix = prefix_of(2, policy)
     x, y = (prefix + position_of(policy, key) for key in (b"x", b"y"))
     part, ranges = joined(puts([x]), one(b.GET, y)), Ranges(token_range(prefix))
-    held = Held([Hold(STEP._replace(kind=HOLD), part.encode(), 1500)])
+    held = OpenTransactions([Intent(STEP._replace(kind=PREPARE), part.encode(), 1500)])
     flush = replace(Writer().flush(), mark=Mark(3, 1, 2000, ranges=ranges, held=held.encode()))
     state.do(flush)
     shards = [ShardBounds(*token_range(prefix), "other", "s1")]
@@ -148,7 +148,10 @@ def test_held_keys_are_listed(state: State, policy: str) -> None:
 
 
 def test_expired_keys_are_invisible_unless_held(state: State) -> None:
-    writer, held = (Writer(), Held([Hold(STEP._replace(kind=HOLD), puts(tokens(b"h")).encode(), 1500)]))
+    writer, held = (
+        Writer(),
+        OpenTransactions([Intent(STEP._replace(kind=PREPARE), puts(tokens(b"h")).encode(), 1500)]),
+    )
     state.do(writer.flush(puts(tokens(b"a", b"h")), time_ms=1000, expires_at=2000))
     state.do(writer.flush(puts(tokens(b"long")), time_ms=1000, expires_at=9000))
     state.do(writer.flush(puts(tokens(b"now")), time_ms=1999))

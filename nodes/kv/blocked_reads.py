@@ -1,6 +1,6 @@
-"""The one rule for reads beside transactions over several groups (T6; DESIGN.md, "Reads and holds").
+"""The one rule for reads beside transactions over several groups (T6; DESIGN.md, "Reads and intents").
 
-Such a transaction is acknowledged before its participants apply it. So a read above ONE must not pass a write hold
+Such a transaction is acknowledged before its participants apply it. So a read above ONE must not pass a write intent
 that was committed before the read arrived.
 """
 
@@ -13,22 +13,22 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import Ranges
-from nodes.kv.locks import Locks, held_by_another
+from nodes.kv.locks import Locks, locked_by_another
 
 
-class _HeldRead(NamedTuple):
+class _BlockedRead(NamedTuple):
     attempts: set[str]
     deadline_ns: int
     read: Callable[[], None]
     fail: Callable[[BusKVError], None]
 
 
-class HeldReads:
-    """Owns the reads that wait for holds at a primary. Each is executed or failed exactly once."""
+class BlockedReads:
+    """Owns the reads that wait for intents at a primary. Each is executed or failed exactly once."""
 
     def __init__(self, locks: Locks, waiting_max: int) -> None:
         self._locks, self._waiting_max = locks, waiting_max
-        self.waiting: list[_HeldRead] = []
+        self.waiting: list[_BlockedRead] = []
 
     def _unreadable(self, level: str) -> Mapping[bytes, str]:
         """Return the tokens that cannot be read at this level now, each with the attempt that holds it."""
@@ -36,7 +36,7 @@ class HeldReads:
 
     def blocked_gets(self, batch: Batch) -> list[int]:
         """Return the gets that their sender has to repeat. To wait here would delay the other callers of the batch."""
-        # Even at ONE, an atomic batch must not see a transaction of which only some holds are settled.
+        # Even at ONE, an atomic batch must not see a transaction of which only some intents are settled.
         unreadable = self._unreadable("quorum" if batch.atomic else batch.consistency)
         return [i for i, key in enumerate(batch.keys) if key in unreadable] if unreadable else []
 
@@ -47,13 +47,13 @@ class HeldReads:
     def when_settled(
         self, tokens: Ranges, level: str, deadline_ns: int, read: Callable[[], None], fail: Callable[[BusKVError], None]
     ) -> None:
-        """Call `read` when the present holds are settled. Later ones do not count, so they cannot starve it."""
+        """Call `read` when the present intents are settled. Later ones do not count, so they cannot starve it."""
         if not (attempts := self.holders(tokens, level)):
             read()
         elif len(self.waiting) >= self._waiting_max:
             fail(Overloaded("too many reads wait for transactions; send it again"))
         else:
-            self.waiting.append(_HeldRead(attempts, deadline_ns, read, fail))
+            self.waiting.append(_BlockedRead(attempts, deadline_ns, read, fail))
 
     def next_ns(self, now_ns: int) -> int:
         unsettled = self._unsettled()
@@ -61,19 +61,19 @@ class HeldReads:
 
     def on_deadline(self, now_ns: int) -> None:
         waiting, self.waiting, unsettled = self.waiting, [], self._unsettled()
-        for held in waiting:
-            if held.deadline_ns <= now_ns:
-                held.fail(held_by_another())
-            elif held.attempts & unsettled:
-                self.waiting.append(held)
+        for blocked in waiting:
+            if blocked.deadline_ns <= now_ns:
+                blocked.fail(locked_by_another())
+            elif blocked.attempts & unsettled:
+                self.waiting.append(blocked)
             else:
-                held.read()
+                blocked.read()
 
     def fail_all(self, failure: BusKVError) -> None:
-        """End the waits with the epoch, because another primary may have committed holds that they do not know."""
+        """End the waits with the epoch, because another primary may have committed intents that they do not know."""
         waiting, self.waiting = self.waiting, []
-        for held in waiting:
-            held.fail(failure)
+        for blocked in waiting:
+            blocked.fail(failure)
 
     def _unsettled(self) -> set[str]:
-        return {attempt for attempt, _ in self._locks.committed.holds}
+        return {attempt for attempt, _ in self._locks.committed.intents}

@@ -1,4 +1,4 @@
-"""Settling a transaction that has several holds in one group."""
+"""Settling a transaction that has several intents in one group."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, Batch, BatchReply, Sizes, joined, operation_bytes
 from bus_kv.protocol.operations import KINDS
-from bus_kv.protocol.transactions import COMMITTED, HOLD, NONE_LEFT, SETTLE, Step
+from bus_kv.protocol.transactions import COMMITTED, NONE_LEFT, PREPARE, SETTLE, Step
 from nodes.kv.request import Request
 from tests.support.state import puts
 from tests.support.trio import LATE_NS, Trio, calling
 
-STEP = Step(HOLD, ("client", 1), "run", ("default", b"a"), [("g1", 0)], patience=2)
+STEP = Step(PREPARE, ("client", 1), "run", ("default", b"a"), [("g1", 0)], patience=2)
 
 
 def step_batch(key: bytes, step: Step | None = None) -> Batch:
@@ -38,20 +38,20 @@ class Group:
         return reply
 
     def settle(self, number: int) -> bytes | None:
-        """Send a SETTLE and return the number of remaining holds from its reply."""
+        """Send a SETTLE and return the number of remaining intents from its reply."""
         step = STEP._replace(kind=SETTLE, commit=True)
         reply = self.do(joined(step_batch(b"m", step), step_batch(b"o")), number)
         assert not reply.failures
         return (reply.values or [None])[0]
 
     @property
-    def holds(self) -> int:
+    def intents(self) -> int:
         return self.trio.nodes["n1"].replica.store.locks.end.count("run")
 
 
 @pytest.mark.parametrize("pieces", [(b"m", b"no"), (b"mn", b"o"), (b"m", b"o")])
 def test_a_repeated_settle_settles_nothing_more(pieces: tuple[bytes, bytes]) -> None:
-    """If the repeat reported that no hold is left, the home group would forget the decision too early."""
+    """If the repeat reported that no intent is left, the home group would forget the decision too early."""
     group = Group()
     for number, keys in enumerate(pieces, 1):
         held = puts([bytes([key]) for key in keys])
@@ -59,16 +59,16 @@ def test_a_repeated_settle_settles_nothing_more(pieces: tuple[bytes, bytes]) -> 
     decided = STEP._replace(kind=COMMITTED)
     decide = Batch(bytes([b.DECIDE]), [b"a"], [None])
     assert not group.do(joined(decide, step_batch(b"a", decided)), 1, "client").failures
-    assert (group.settle(3), group.holds) == (b"1", 1)
-    assert (group.settle(3), group.holds) == (None, 1)
-    assert (group.settle(4), group.holds) == (NONE_LEFT, 0)
+    assert (group.settle(3), group.intents) == (b"1", 1)
+    assert (group.settle(3), group.intents) == (None, 1)
+    assert (group.settle(4), group.intents) == (NONE_LEFT, 0)
     found = group.do(Batch(bytes([b.GET]) * 2, [b"m", b"o"]), 5)
     assert found.outcomes == bytes([b.FOUND]) * 2
 
 
 @pytest.mark.parametrize("spare", [0, 60, 500, 6000])
-def test_every_accepted_hold_can_be_settled(spare: int) -> None:
-    """A touch copies the value into the log, and the SETTLE step may be longer than the HOLD step."""
+def test_every_accepted_intent_can_be_settled(spare: int) -> None:
+    """A touch copies the value into the log, and the SETTLE step may be longer than the PREPARE step."""
     group = Group()
     room = Sizes(1 << 20).batch - ENVELOPE_BYTES - 3 * operation_bytes(b"m", STEP.encode()) - spare
     for number, (key, size) in enumerate([(b"m", room // 2), (b"o", room // 2)], 1):
@@ -78,13 +78,13 @@ def test_every_accepted_hold_can_be_settled(spare: int) -> None:
     is_held = not group.do(joined(step_batch(b"m", STEP), touch), 5).failures
     assert is_held == (spare == 6000)
     assert group.settle(6) == NONE_LEFT
-    assert group.holds == 0
+    assert group.intents == 0
 
 
-def test_a_hold_is_settled_after_max_payload_was_reduced() -> None:
+def test_an_intent_is_settled_after_max_payload_was_reduced() -> None:
     group = Group()
     group.do(Batch(bytes([b.PUT]), [b"m"], [b"x" * 500_000]), 1)
     touch = Batch(bytes([KINDS["touch"]]), [b"m"], [None], ttls_ms={0: 10**6})
     assert not group.do(joined(step_batch(b"m", STEP), touch), 2).failures
     group.trio.nodes["n1"].replica.store.sizes = Sizes(1 << 17)
-    assert (group.settle(3), group.holds) == (NONE_LEFT, 0)
+    assert (group.settle(3), group.intents) == (NONE_LEFT, 0)

@@ -50,7 +50,7 @@ def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
 )
 def test_a_request_sees_the_write(stage: Stage, verb: str, fields: dict[str, Any], expected: str) -> None:
     reply = repr(stage.request(verb, **fields))
-    if "'retry': True" in reply:  # the hold outlasts a gateway's patience
+    if "'retry': True" in reply:  # the intent outlasts a gateway's patience
         reply = repr(stage.request(verb, **fields))
     assert expected in reply
 
@@ -64,7 +64,7 @@ def test_a_watch_begins_after_the_write(stage: Stage) -> None:
 
 def test_the_shard_is_not_deleted_as_empty(stage: Stage) -> None:
     stage.cluster.order(stage.client, "delete_shard", shard="s2")
-    stage.until(lambda: not stage.is_held, "the end of the transaction")
+    stage.until(lambda: not stage.is_locked, "the end of the transaction")
     stage.world.run_until(stage.world.now_ns + SECOND_NS)
     assert "b'new'" in repr(stage.request("get", key="z"))
 
