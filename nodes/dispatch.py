@@ -214,7 +214,7 @@ class Dispatcher:
         def count(index: Index) -> None:
             reply(KeyCount(sum([index.sizes(*pair)[0] for pair in request.ranges.pairs])))
 
-        replica.store.blocked_reads.when_settled(
+        replica.store.blocked_reads.when_resolved(
             request.ranges,
             "quorum",
             self.node.now_ns + self.node.answer_within_ns // 4,  # a forced deletion waits for the count too

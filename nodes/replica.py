@@ -335,7 +335,7 @@ class Replica:
                 return
             level = level if query.erase is None else "quorum"  # a write waits at any level
         read = partial(self._read_page, request, query, tokens)
-        store.blocked_reads.when_settled(tokens, level, request.deadline_ns, read, request.respond)
+        store.blocked_reads.when_resolved(tokens, level, request.deadline_ns, read, request.respond)
 
     def _read_page(self, request: Request, query: HistoryRequest | ScanRequest, wanted: Ranges) -> None:
         store, level = self.store, query.consistency or "quorum"

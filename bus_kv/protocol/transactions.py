@@ -33,8 +33,8 @@ Growth: TypeAlias = Mapping[bytes, int]
 """The bytes that operations add to each keyspace, by its prefix. They are negative if it shrinks."""
 
 NONE_LEFT = b"0"
-"""The value that SETTLE returns when the group has no further intent of the attempt."""
-PREPARE, SETTLE, COMMITTED, FORGET, ABORTED = "hold", "settle", "decided", "settled", "aborted"
+"""The value that RESOLVE returns when the group has no further intent of the attempt."""
+PREPARE, RESOLVE, COMMITTED, FORGET, ABORTED = "hold", "settle", "decided", "settled", "aborted"
 ABORTED_BY_CONFLICT, ABORTED_BY_QUOTA = "conflict", "quota"
 ABORT_CAUSES_FORMAT = 3
 """The first format that has these two steps. Before it, every abort is ABORTED."""
@@ -65,13 +65,13 @@ class Step(NamedTuple):
     """One step of two-phase commit. It is the value of a TXN_STEP operation or, for an abort, of an ABORT.
 
     - PREPARE, at a participant: store the rest of the batch and lock its keys.
-    - COMMITTED, at home: this attempt has committed; its intents are not settled yet.
+    - COMMITTED, at home: this attempt has committed; its intents are not resolved yet.
     - ABORTED, at home: the transaction will never commit, because one of its conditions has failed.
     - ABORTED_BY_QUOTA and ABORTED_BY_CONFLICT: the same because of a quota, and for any other reason.
-    - SETTLE, at a participant: release the attempt's first intent, and apply its writes if `commit`.
-    - FORGET, at home: all intents are settled, so drop the COMMITTED step.
+    - RESOLVE, at a participant: release the attempt's first intent, and apply its writes if `commit`.
+    - FORGET, at home: all intents are resolved, so drop the COMMITTED step.
 
-    The log stores the fields by position, so their order must not change. It calls an intent "hold".
+    The log stores the fields by position, so their order must not change. The stored names are older than these.
     """
 
     kind: str
@@ -155,7 +155,7 @@ class Intent(NamedTuple):
 
 
 class OpenTransactions(NamedTuple):
-    """The intents and unsettled decisions of a group, as stored in `Mark.held`."""
+    """The intents and unresolved decisions of a group, as stored in `Mark.held`."""
 
     intents: list[Intent] = []  # noqa: RUF012  # never changed
     decisions: list[Step] = []  # noqa: RUF012  # never changed

@@ -58,12 +58,12 @@ def submit_atomic(
     """
     shard_map, batch, count = router.map, request.batch, len(request.batch.keys)
     assert shard_map is not None
-    keyspaces, groups, is_settled = request.keyspaces or [request.keyspace] * count, set(), True
+    keyspaces, groups, is_served = request.keyspaces or [request.keyspace] * count, set(), True
     for stretch in map(shard_map.stretch_of, keyspaces, batch.keys):
         if stretch is None:
             return None
         groups.add(stretch.group)
-        is_settled &= stretch.is_ok
+        is_served &= stretch.is_ok
     if len(groups) > 1 or request.keyspace not in shard_map.keyspaces:
         return None
     offset, batch.keyspaces = 0, request.keyspaces
@@ -80,7 +80,7 @@ def submit_atomic(
     batch.consistency = request.consistency or shard_map.keyspaces[request.keyspace].consistency
     batch.atomic = True
     on_results = partial(_on_results, on_done, offset, request.reads if request.verb == "txn" else None)
-    if is_settled and b.may_share(batch.kinds) and not knobs.extra_time_ns(count, data_bytes):
+    if is_served and b.may_share(batch.kinds) and not knobs.extra_time_ns(count, data_bytes):
         collector = Collector(on_results, count)
         deadline_ns = router.deadline(now_ns, timeout_ns)
         if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.handles(), deadline_ns):

@@ -5,7 +5,7 @@ The node that receives the request drives the transaction. This file follows its
 1. Prepare: each participant group evaluates its operations and locks their keys.
 2. Decide: the home group commits the transaction together with its own operations, or records an abort.
 3. Reply to the client.
-4. Settle: the participants apply or drop their intents. Then the home group forgets the decision.
+4. Resolve: the participants apply or drop their intents. Then the home group forgets the decision.
 
 Each step is an atomic batch for one group, which the gateway sends and retries. kv/locks.py is the groups' side. If the
 driving node dies, the primaries finish the transaction; see "recovery" below.
@@ -57,7 +57,7 @@ GroupId: TypeAlias = tuple[str, int]
 INTENT_TIMEOUT_NS = 250 * MILLISECOND_NS
 """A participant queries the decision for an intent that is older than this."""
 DECISION_TIMEOUT_NS = SECOND_NS
-"""The home group's primary settles a decision that is older than this."""
+"""The home group's primary resolves a decision that is older than this."""
 LIVE_NODE_FACTOR = 9
 """While the driving node is up, both timeouts are multiplied by this and extended by `Step.patience`. The node may only
 be slow, and a query aborts its transaction."""
@@ -131,7 +131,7 @@ class Transactions(TimedComponent):
         self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
         self._attempts: set[str] = set()
         """The attempts that this node drives, until it replies."""
-        self._settling: dict[str, list[bool]] = {}
+        self._resolving: dict[str, list[bool]] = {}
         """For each attempt in step 4, the success of each participant that has finished."""
         self._to_restart: list[_Transaction] = []
         self._to_resend: list[tuple[Step, GroupId]] = []
@@ -288,15 +288,15 @@ class Transactions(TimedComponent):
             for i, result in zip(attempt.at_home, results[FIRST_INDEX:], strict=True):
                 attempt.results[i] = result
             self._reply(attempt, {"results": attempt.results})
-            self._settle(attempt, commit=has_won)
+            self._resolve(attempt, commit=has_won)
         elif isinstance(failure, PreconditionFailed | QuotaExceeded):
             self._reply(attempt, failure)
-            self._settle(attempt, commit=False)
+            self._resolve(attempt, commit=False)
         elif failure.definite:  # the abort finds out whether a CONFLICT is the stored decision
             self._record_refusal(attempt, failure, results[0], attempt.at_home)
             self._abort(attempt)
         else:
-            self._reply(attempt, failure)  # the outcome is unknown, so recovery settles the intents
+            self._reply(attempt, failure)  # the outcome is unknown, so recovery resolves the intents
 
     def _abort(self, attempt: _Commit) -> None:
         """End an attempt that a group has refused."""
@@ -306,7 +306,7 @@ class Transactions(TimedComponent):
         elif isinstance(attempt.refusal, Overloaded | RequestError):
             # These do not depend on data. The transaction stays undecided, so a repeat is judged anew.
             self._reply(attempt, attempt.refusal)
-            self._settle(attempt, commit=False)
+            self._resolve(attempt, commit=False)
         else:
             step = self._decision(attempt, _ABORTS.get(attempt.refusal.code, t.ABORTED_BY_CONFLICT))
             self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
@@ -315,7 +315,7 @@ class Transactions(TimedComponent):
         """Query the decision. If there is none, the home group records an abort (T5).
 
         `on_decision` gets a winner or a failure. The winner is the id of the committed attempt, or "" if that attempt
-        is already settled. A final failure is the recorded abort; any other is a failure of the query.
+        is already resolved. A final failure is the recorded abort; any other is a failure of the query.
         """
 
         def on_results(results: list[OperationOutcome]) -> None:
@@ -337,7 +337,7 @@ class Transactions(TimedComponent):
             self._restart(attempt)
             return
         if failure is not None and not failure.is_final:
-            self._reply(attempt, failure)  # recovery settles the intents
+            self._reply(attempt, failure)  # recovery resolves the intents
             return
         refusal = attempt.refusal
         assert refusal is not None
@@ -350,7 +350,7 @@ class Transactions(TimedComponent):
             self._reply(attempt, refusal)  # its message has the details
         else:
             self._reply(attempt, failure)  # an earlier abort stands (R6)
-        self._settle(attempt, commit=winner == attempt.step.attempt)
+        self._resolve(attempt, commit=winner == attempt.step.attempt)
 
     def _restart(self, attempt: _Commit) -> None:
         """Plan again because a key has moved. The intents are dropped now, since a handoff waits for them (T7)."""
@@ -362,7 +362,7 @@ class Transactions(TimedComponent):
             self.timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
         else:
             self._reply(attempt, WrongShard("a shard of the transaction is changing; send it again"))
-        self._settle(attempt, commit=False)
+        self._resolve(attempt, commit=False)
 
     # ---- step 3: reply ----
 
@@ -370,43 +370,43 @@ class Transactions(TimedComponent):
         self._attempts.discard(attempt.step.attempt)
         attempt.txn.reply(result)
 
-    # ---- step 4: settle ----
+    # ---- step 4: resolve ----
 
-    def _settle(self, attempt: _Commit, *, commit: bool) -> None:
-        self._settle_all(attempt.step._replace(kind=t.SETTLE, commit=commit))
+    def _resolve(self, attempt: _Commit, *, commit: bool) -> None:
+        self._resolve_all(attempt.step._replace(kind=t.RESOLVE, commit=commit))
 
-    def _settle_all(self, step: Step) -> None:
+    def _resolve_all(self, step: Step) -> None:
         """Make every participant apply or drop its intents. Recovery starts here too."""
-        if step.attempt in self._settling:
+        if step.attempt in self._resolving:
             return
-        self._settling[step.attempt] = []
+        self._resolving[step.attempt] = []
         for group in step.groups[1:]:
-            self._send_settle(step, group)
+            self._send_resolve(step, group)
         if not step.groups[1:]:
             self._finish(step)
 
-    def _send_settle(self, step: Step, group: GroupId) -> None:
+    def _send_resolve(self, step: Step, group: GroupId) -> None:
         batch = _single(b.TXN_STEP, None, step.encode())
         batch.traces = step.traces(1)
-        self._send(group, batch, partial(self._on_settle_reply, step, group))
+        self._send(group, batch, partial(self._on_resolve_reply, step, group))
 
-    def _on_settle_reply(self, step: Step, group: GroupId, results: list[OperationOutcome]) -> None:
+    def _on_resolve_reply(self, step: Step, group: GroupId, results: list[OperationOutcome]) -> None:
         failure = failure_of(results, 1)
         if failure is not None and failure.retriable:
             self._to_resend.append((step, group))
             self.timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
         elif failure is None and results[0].get("value") != t.NONE_LEFT:
             # The group has another intent, or this was a repeat, whose reply has no count.
-            self._send_settle(step, group)
+            self._send_resolve(step, group)
         else:
-            finished = self._settling[step.attempt]
+            finished = self._resolving[step.attempt]
             finished.append(failure is None or isinstance(failure, NoShard))
             if len(finished) == len(step.groups[1:]):
                 self._finish(step)
 
     def _finish(self, step: Step) -> None:
-        """Let the home group forget a commit if every participant has settled. Otherwise recovery tries again."""
-        finished = self._settling.pop(step.attempt)
+        """Let the home group forget a commit if every participant has resolved. Otherwise recovery tries again."""
+        finished = self._resolving.pop(step.attempt)
         assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its intents"
         if step.commit and all(finished):
             self._to_forget.append(Step(t.FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
@@ -431,9 +431,9 @@ class Transactions(TimedComponent):
                 txns, self._to_restart = self._to_restart, []
                 for txn in txns:
                     self._begin(txn)
-                settles, self._to_resend = self._to_resend, []
-                for step, group in settles:
-                    self._send_settle(step, group)
+                resolves, self._to_resend = self._to_resend, []
+                for step, group in resolves:
+                    self._send_resolve(step, group)
             else:
                 self._recover(timer, now_ns)
 
@@ -460,7 +460,7 @@ class Transactions(TimedComponent):
                 self._abort_unless_decided(step, partial(self._on_recovered_decision, group, step))
         for step in decisions:
             if self._claim_if_idle(seen_ns, step, DECISION_TIMEOUT_NS):
-                self._settle_all(step._replace(kind=t.SETTLE, commit=True))
+                self._resolve_all(step._replace(kind=t.RESOLVE, commit=True))
 
     def _claim_if_idle(self, seen_ns: dict[str, int], step: Step, timeout_ns: int) -> bool:
         """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
@@ -477,16 +477,16 @@ class Transactions(TimedComponent):
         is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
         if is_orphan and (step.took_ms < ORPHAN_MS or self._exists(step.groups[0])):
             return
-        # A forgotten request id counts as an abort: the home group keeps a commit until it is settled (T4).
+        # A forgotten request id counts as an abort: the home group keeps a commit until it is resolved (T4).
         if failure is None or not failure.retriable:
-            self._settle_locally(group, step._replace(kind=t.SETTLE, commit=winner == step.attempt))
+            self._resolve_locally(group, step._replace(kind=t.RESOLVE, commit=winner == step.attempt))
 
-    def _settle_locally(self, group: str, step: Step) -> None:
-        """Settle an attempt's intents one by one, as long as this node is the group's primary."""
+    def _resolve_locally(self, group: str, step: Step) -> None:
+        """Resolve an attempt's intents one by one, as long as this node is the group's primary."""
 
         def on_reply(_: Request, reply: BatchReply | BusKVError) -> None:
             if not isinstance(reply, BusKVError) and reply.values not in (None, [t.NONE_LEFT]):
-                self._settle_locally(group, step)
+                self._resolve_locally(group, step)
 
         replica = self._node.replicas.use_primary(group)
         if replica is None:
@@ -499,7 +499,7 @@ class Transactions(TimedComponent):
         replica.submit(Request(batch, batch.encode(), epoch, deadline_ns, on_reply))
 
     def on_map(self, map: ShardMap) -> None:
-        """Settle the commits of deleted home groups, which participants can no longer query."""
+        """Resolve the commits of deleted home groups, which participants can no longer query."""
         for replica in self._node.replicas.values():
             decisions = replica.store.locks.committed.decisions
             epoch = replica.log.promised[0]
@@ -507,7 +507,7 @@ class Transactions(TimedComponent):
                 continue  # the group may have decided differently since its forced recovery
             if decisions and map.has_deleted(replica.id, epoch):
                 for step in decisions.values():
-                    self._settle_all(step._replace(kind=t.SETTLE, commit=True))
+                    self._resolve_all(step._replace(kind=t.RESOLVE, commit=True))
 
     # ---- addressing groups ----
 

@@ -112,7 +112,7 @@ class Feeds:
             _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
         else:
             confirm = partial(_read_position, replica, read, deadline_ns, respond)
-            replica.store.blocked_reads.when_settled(ranges, "quorum", deadline_ns, confirm, respond)
+            replica.store.blocked_reads.when_resolved(ranges, "quorum", deadline_ns, confirm, respond)
 
     # ---- waiting ----
 

@@ -17,7 +17,7 @@ from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
 POLL_NS = 2 * MILLISECOND_NS
-"""Interval at which a primary checks whether its commits are settled."""
+"""Interval at which a primary checks whether its commits are resolved."""
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Pauses(TimedComponent):
         self._lease_ns = node.answer_within_ns // 3
 
     def on_drain(self, request: Drain, reply: Reply[Drained]) -> None:
-        """Hold back the commits of transactions over several groups. Reply when all earlier ones are settled (B2)."""
+        """Hold back the commits of transactions over several groups. Reply when all earlier ones are resolved (B2)."""
         group = request.group
         if group in self._pauses:
             self._end(group)  # its cut has failed, or its coordinator has died
@@ -122,6 +122,6 @@ class Pauses(TimedComponent):
         pause = self._pauses.pop(group)
         self.timers.stop(group)
         if pause.on_drained is not None:
-            pause.on_drained(Refused("a committed transaction is not settled yet"))
+            pause.on_drained(Refused("a committed transaction is not resolved yet"))
         if self._node.replicas.try_use(group) is pause.replica:
             pause.replica.store.hold_back(None)

@@ -27,7 +27,7 @@ from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
 POLL_NS = 5 * MILLISECOND_NS
-"""Interval at which a donor checks whether the transactions in a range are settled."""
+"""Interval at which a donor checks whether the transactions in a range are resolved."""
 FLUSH_WAIT_NS_MAX = 300 * MILLISECOND_NS
 """Longest time that a donor allows for the flushes of other replicas."""
 PART_WAIT_NS = 500 * MILLISECOND_NS
@@ -92,7 +92,7 @@ class Handoffs(TimedComponent):
         for name in self.timers.pop_due(now_ns):
             if name == "give":
                 for loss in [loss for loss in self._losses.values() if loss.close_ns < NEVER_NS]:
-                    self._give_if_settled(loss)
+                    self._give_if_resolved(loss)
             elif name == "check" and self._unused_parts(self._node.map):
                 self._node.fetch_map()
 
@@ -164,7 +164,7 @@ class Handoffs(TimedComponent):
         loss.close_ns = now_ns + min(2 * (now_ns - since_ns), FLUSH_WAIT_NS_MAX)
         self.timers.start("give", now_ns)
 
-    def _give_if_settled(self, loss: _PendingLoss) -> None:
+    def _give_if_resolved(self, loss: _PendingLoss) -> None:
         node, locks = self._node, loss.replica.store.locks
         if node.now_ns < loss.close_ns:
             self.timers.start("give", node.now_ns + POLL_NS)
@@ -185,14 +185,14 @@ class Handoffs(TimedComponent):
         del self._losses[loss.replica.id]
         for order in loss.orders:
             if is_locked:
-                order.reply(Refused("transactions in the range are not settled"))
+                order.reply(Refused("transactions in the range are not resolved"))
             elif replica := self._admit(order):  # role and log may have changed during the wait
                 handed = loss.handed._replace(epoch=replica.log.epoch)
                 change = order.change._replace(handoff=handed) if handed.number else order.change
                 replica.change_ranges(change, partial(order.finish, replica))
 
     def _has_transactions(self, replica: Replica, ranges: Ranges) -> bool:
-        """Return whether the ranges contain an intent or an unsettled decision, committed or not."""
+        """Return whether the ranges contain an intent or an unresolved decision, committed or not."""
         table, known = replica.store.locks.end, self._node.map.keyspaces
         homes = [decision.home for decision in table.decisions.values()]
         tokens = [known[name].token_of(key) for name, key in homes if name in known]

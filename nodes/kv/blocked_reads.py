@@ -36,7 +36,7 @@ class BlockedReads:
 
     def blocked_gets(self, batch: Batch) -> list[int]:
         """Return the gets that their sender has to repeat. To wait here would delay the other callers of the batch."""
-        # Even at ONE, an atomic batch must not see a transaction of which only some intents are settled.
+        # Even at ONE, an atomic batch must not see a transaction of which only some intents are resolved.
         unreadable = self._unreadable("quorum" if batch.atomic else batch.consistency)
         return [i for i, key in enumerate(batch.keys) if key in unreadable] if unreadable else []
 
@@ -44,10 +44,10 @@ class BlockedReads:
         """Return the attempts that a read of these tokens has to wait for."""
         return {attempt for token, attempt in self._unreadable(level).items() if tokens.has(token)}
 
-    def when_settled(
+    def when_resolved(
         self, tokens: Ranges, level: str, deadline_ns: int, read: Callable[[], None], fail: Callable[[BusKVError], None]
     ) -> None:
-        """Call `read` when the present intents are settled. Later ones do not count, so they cannot starve it."""
+        """Call `read` when the present intents are resolved. Later ones do not count, so they cannot starve it."""
         if not (attempts := self.holders(tokens, level)):
             read()
         elif len(self.waiting) >= self._waiting_max:
@@ -56,15 +56,15 @@ class BlockedReads:
             self.waiting.append(_BlockedRead(attempts, deadline_ns, read, fail))
 
     def next_ns(self, now_ns: int) -> int:
-        unsettled = self._unsettled()
-        return min([w.deadline_ns if w.attempts & unsettled else now_ns for w in self.waiting], default=NEVER_NS)
+        unresolved = self._unresolved()
+        return min([w.deadline_ns if w.attempts & unresolved else now_ns for w in self.waiting], default=NEVER_NS)
 
     def on_deadline(self, now_ns: int) -> None:
-        waiting, self.waiting, unsettled = self.waiting, [], self._unsettled()
+        waiting, self.waiting, unresolved = self.waiting, [], self._unresolved()
         for blocked in waiting:
             if blocked.deadline_ns <= now_ns:
                 blocked.fail(locked_by_another())
-            elif blocked.attempts & unsettled:
+            elif blocked.attempts & unresolved:
                 self.waiting.append(blocked)
             else:
                 blocked.read()
@@ -75,5 +75,5 @@ class BlockedReads:
         for blocked in waiting:
             blocked.fail(failure)
 
-    def _unsettled(self) -> set[str]:
+    def _unresolved(self) -> set[str]:
         return {attempt for attempt, _ in self._locks.committed.intents}

@@ -1,4 +1,4 @@
-"""A group's side of cross-group transactions: the keys that they lock, and the commits that are not settled yet.
+"""A group's side of cross-group transactions: the keys that they lock, and the commits that are not resolved yet.
 
 `LockTable` follows the transaction steps in the log. `Locks` keeps two tables: one for the committed log, which reads
 use, and one for the end of the log, which writes use. gateway/transactions.py sends the steps.
@@ -26,7 +26,7 @@ _COMMIT_HEAD = bytes([b.DECIDE, b.TXN_STEP])
 
 
 class LockTable:
-    """The intents and unsettled decisions at one position of the log."""
+    """The intents and unresolved decisions at one position of the log."""
 
     def __init__(self, encoded: bytes = b"") -> None:
         intents, decisions = t.read_open_transactions(encoded)
@@ -58,8 +58,8 @@ class LockTable:
                 self._prepare(step, batch.select(range(i + 1, len(batch))), logged.time_ms)
             elif step.kind == t.COMMITTED:
                 self._record_commit(step)
-            elif step.kind == t.SETTLE:
-                self._settle(step)
+            elif step.kind == t.RESOLVE:
+                self._resolve(step)
             elif step.kind == t.FORGET:
                 self._forget(step)
         return steps
@@ -85,7 +85,7 @@ class LockTable:
         self._encoded.pop(step.txn, None)
         self.decisions[step.txn] = step
 
-    def _settle(self, step: Step) -> None:
+    def _resolve(self, step: Step) -> None:
         """Release the attempt's first intent. After a commit, its writes are in this batch (`with_prepared_writes`)."""
         name = self.first_intent(step.attempt)
         if name is None:
@@ -100,7 +100,7 @@ class LockTable:
                 self._readers.pop(key, None)
 
     def _forget(self, step: Step) -> None:
-        """Drop the home group's decision after all participants have settled (T4)."""
+        """Drop the home group's decision after all participants have resolved (T4)."""
         self.decisions.pop(step.txn, None)
         self._encoded.pop(step.txn, None)
 
@@ -138,7 +138,7 @@ class LockTable:
         return min([name for name in self.intents if name[0] == attempt], default=None)
 
     def decision_of(self, batch: Batch) -> Step | None:
-        """Return the unsettled commit that has the batch's request id, if any."""
+        """Return the unresolved commit that has the batch's request id, if any."""
         return self.decisions.get((batch.client, batch.numbers[0]))
 
     def encode(self) -> bytes:
@@ -209,9 +209,9 @@ class Locks:
         return Conflict("another transaction holds one of the keys; begin it again", cause=cause)
 
     def with_prepared_writes(self, batch: Batch) -> Batch:
-        """Extend the SETTLE of a committed attempt by the writes of its first intent. Return other steps unchanged."""
+        """Extend the RESOLVE of a committed attempt by the writes of its first intent. Return other steps unchanged."""
         step = t.step_of(batch, 0)
-        name = self.end.first_intent(step.attempt) if step.kind == t.SETTLE and step.commit else None
+        name = self.end.first_intent(step.attempt) if step.kind == t.RESOLVE and step.commit else None
         if name is None:
             return batch
         _, prepared = self.end.intents[name]
@@ -239,7 +239,7 @@ class Locks:
         for step in self.committed.follow(logged):
             if step.kind == t.PREPARE:
                 self._undecided_ns.setdefault(step.attempt, uncommitted_ns)
-            elif step.kind == t.SETTLE and not self.committed.count(step.attempt):
+            elif step.kind == t.RESOLVE and not self.committed.count(step.attempt):
                 self._undecided_ns.pop(step.attempt, None)
         self._encoded = None
 

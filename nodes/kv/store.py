@@ -128,7 +128,7 @@ class _Parked:
     request: Request
     on_reply: OnReply
     batch: Batch
-    """The request's batch, including any prepared writes that it settles."""
+    """The request's batch, including any prepared writes that it resolves."""
     size: int
     disk: DiskRuns | None = None
     """The earlier requests of its clients, if they have been read already."""
@@ -224,7 +224,7 @@ class Store:
             if refusal := self.locks.refusal(batch):
                 request.respond(refusal)
                 return
-            # A SETTLE step applies the writes of one intent. Its retry must not apply those of a second intent.
+            # A RESOLVE step applies the writes of one intent. Its retry must not apply those of a second intent.
             if batch.kinds[0] == b.TXN_STEP and not self._dedup.seen(batch, disk):
                 batch = self.locks.with_prepared_writes(batch)
         if not self._serves(batch, request.last_handoff):
@@ -720,7 +720,7 @@ class Store:
     # ---- changes of the group's ranges ----
 
     def change_ranges(self, change: RangesChange) -> None:
-        """Append a loss and a gain to the log. No later record writes a lost key or settles an intent on one."""
+        """Append a loss and a gain to the log. No later record writes a lost key or resolves an intent on one."""
         assert change.version >= self.ranges.version, "H2: an older order is refused"
         record = LogRecord(RANGES, [*change], decoded=change)
         self.log.append(record, 2 * sum(map(len, (*change.lose, *change.gain))))

@@ -36,7 +36,7 @@ from bus_kv.protocol.transactions import (
     ABORTED_BY_CONFLICT,
     ABORTED_BY_QUOTA,
     PREPARE,
-    SETTLE,
+    RESOLVE,
     Growth,
     encode_growth,
     growth_in,
@@ -48,8 +48,8 @@ from nodes.kv.locks import LockTable, head_count, is_commit, locked_by_another
 from nodes.kv.read import fit_values
 from nodes.kv.table import Known, Writes, extend
 
-SETTLE_BYTES = KEY_BYTES_MAX + 1024
-"""Space reserved in the record of an intent, because the record that settles it may have a longer key and step."""
+RESOLVE_BYTES = KEY_BYTES_MAX + 1024
+"""Space reserved in the record of an intent, because the record that resolves it may have a longer key and step."""
 
 _NO_WRITE = kinds_where(lambda row: row.effect == "none")
 """Operations that neither read a value nor change a key. The outcome MISSING means that they succeeded."""
@@ -371,7 +371,7 @@ class Evaluator:
         if step.kind == PREPARE:
             self._evaluate_prepare(digests)
             return
-        if step.kind == SETTLE and not self.seen:  # return the number of remaining intents
+        if step.kind == RESOLVE and not self.seen:  # return the number of remaining intents
             # The writes are committed, so they apply even if max_payload, free memory or a quota has shrunk.
             self._sizes, self._full_node, self._limits = b.Sizes(1 << 40), "", None
             self._log_room = self._reply_room = self._sizes.batch
@@ -380,12 +380,12 @@ class Evaluator:
 
     def _evaluate_prepare(self, digests: bytes) -> None:
         """Compute the results that the operations will have if the transaction commits, but write nothing (T2)."""
-        self._log_room -= SETTLE_BYTES
+        self._log_room -= RESOLVE_BYTES
         self._reports_growth = growth_in(self.batch.values[0]) is not None
         self._evaluate_each(digests)
         if self._reports_growth and 0 not in self.failures:
             self.returned[0] = encode_growth(self._growth_of_intent())
-        self.batch = self._original  # commands are executed again when the intent is settled
+        self.batch = self._original  # commands are executed again when the intent is resolved
         written: set[bytes] = set()
         for i, (kind, key) in enumerate(zip(self.batch.kinds, self.batch.keys, strict=True)):
             if kind not in (b.GET, *_NO_WRITE):
@@ -523,14 +523,14 @@ class Evaluator:
     def _repeat_decision(self, digests: bytes) -> None:
         """Return the one decision of a transaction (T3) again. Its keys may have been in other groups at the time."""
         batch, first = self.batch, self.seen.get(0)
-        unsettled = self._locks.decision_of(batch)
-        if unsettled is not None:
-            self.returned[0] = unsettled.attempt.encode()
+        unresolved = self._locks.decision_of(batch)
+        if unresolved is not None:
+            self.returned[0] = unresolved.attempt.encode()
         fingerprint = batch.values and batch.values[0]  # a query for the decision has none
         if first and first.outcome == b.MISSING and fingerprint and first.digest != digests[:4]:
             self._fail(range(len(batch)), _id_reused(batch, 0))
             return
-        if unsettled is not None:  # only commits are kept there
+        if unresolved is not None:  # only commits are kept there
             self.outcomes[0] = b.MISSING
         else:
             self._repeat(0, first.digest if first else b"")

@@ -262,14 +262,14 @@ class SqlGateway:
             attempt.primaries.setdefault(map.groups[id].primary, []).append(id)
         keyspace = query.request.keyspace
         tokens = token_range(map.keyspaces[keyspace].prefix) if keyspace else ALL_TOKENS.pairs[0]
-        settled = tokens if "kv" in views or "oplog" in views else (b"", b"")
+        resolved = tokens if "kv" in views or "oplog" in views else (b"", b"")
         lifetime_ms = max(self._node.knobs.sql_timeout_ms - self._spent_ms(query), 0)
         if not groups:
             self._assign_shards(attempt)
         for id, own in attempt.primaries.items():
             if attempt.failure is None:
                 request = SqlBegin(
-                    read=attempt.read, settled=settled, lifetime_ms=lifetime_ms, trace=query.trace or None, groups=own
+                    read=attempt.read, settled=resolved, lifetime_ms=lifetime_ms, trace=query.trace or None, groups=own
                 )
                 self._call(id, request, self.source.on_begin, bind(self._on_begun, attempt, id))
 

@@ -66,7 +66,9 @@ class SqlSource(TimedComponent):
         self.timers.start(id, deadline_ns)
         for replica in replicas:
             confirm, fail = partial(self._confirm, read, replica), partial(self._on_confirmed, read, replica)
-            replica.store.blocked_reads.when_settled(Ranges.of([request.settled]), "quorum", deadline_ns, confirm, fail)
+            replica.store.blocked_reads.when_resolved(
+                Ranges.of([request.settled]), "quorum", deadline_ns, confirm, fail
+            )
 
     def _confirm(self, read: _Beginning, replica: Replica) -> None:
         """Make sure that no later epoch has begun (R5)."""

@@ -1,4 +1,4 @@
-"""Every way to read sees a transaction that is acknowledged, but not yet settled in its participant (T6)."""
+"""Every way to read sees a transaction that is acknowledged, but not yet resolved in its participant (T6)."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def puts(*keys: str) -> dict[str, Any]:
 
 @pytest.fixture
 def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
-    """The key "z" is created by a transaction that only recovery settles, two seconds later."""
+    """The key "z" is created by a transaction that only recovery resolves, two seconds later."""
     stage = Stage()
     stage.begin("client")
-    monkeypatch.setattr(Transactions, "_settle", lambda self, attempt, *, commit: None)
+    monkeypatch.setattr(Transactions, "_resolve", lambda self, attempt, *, commit: None)
     assert stage.request("txn", **puts(*KEYS))["committed"]
     return stage
 
@@ -117,7 +117,7 @@ def test_a_page_that_has_waited_for_the_disk_shows_one_moment(
         slow.setattr(disk.state, "submit", lambda q: lookups.append(q) if isinstance(q, Lookup) else submit(q))
         handle = stage.send("scan", {"prefix": "z"})
         stage.until(lambda: bool(lookups), "the read from disk")
-    monkeypatch.setattr(Transactions, "_settle", lambda self, attempt, *, commit: None)
+    monkeypatch.setattr(Transactions, "_resolve", lambda self, attempt, *, commit: None)
     assert stage.request("txn", **puts("a", "z1"))["committed"]
     stage.request("put", key="z2", value="later")
     if is_transferred:

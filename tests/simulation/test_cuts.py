@@ -38,7 +38,7 @@ def writes_do_not_stop(patch: pytest.MonkeyPatch) -> None:
 
 
 def commits_are_not_drained(patch: pytest.MonkeyPatch) -> None:
-    """A primary replies to `drain` while its commits are unsettled."""
+    """A primary replies to `drain` while its commits are unresolved."""
 
     def check(self: Pauses, group: str) -> None:
         pause = self._pauses[group]

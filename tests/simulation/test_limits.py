@@ -92,7 +92,7 @@ def test_each_group_judges_its_own_part_until_the_upgrade_is_finished() -> None:
     assert code_of(stage.request("txn", ops=[delete("a"), put("y", 1), delete("z")])) is None
 
 
-def test_a_transaction_is_settled_although_its_keyspace_has_filled_up_since_the_intent() -> None:
+def test_a_transaction_is_resolved_although_its_keyspace_has_filled_up_since_the_intent() -> None:
     stage = Stage()
     stage.begin("client")
     replica = stage.cluster.replica(stage.participant.name, "g2")

@@ -180,7 +180,7 @@ def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["s2", "s3"])
-def test_a_shard_moves_while_a_committed_transaction_is_not_settled(shard: str) -> None:
+def test_a_shard_moves_while_a_committed_transaction_is_not_resolved(shard: str) -> None:
     """The node that executes the transaction gets no replies. The home key is in s2, the locked key in s3."""
     stage = Move()
     cluster = stage.cluster
@@ -311,7 +311,7 @@ def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
 
 to_and_fro = test_a_shard_moves_to_and_fro_with_its_requests_and_receipts
 late_part = test_members_that_get_the_part_late_gain_it_late
-unsettled = test_a_shard_moves_while_a_committed_transaction_is_not_settled
+unresolved = test_a_shard_moves_while_a_committed_transaction_is_not_resolved
 CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str]] = {
     refused_from_the_commit_only: (test_writes_go_on_while_their_shard_moves, "R11"),
     the_map_decides: (test_writes_go_on_while_their_shard_moves, "R11"),
@@ -326,8 +326,8 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
     ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
     moved_again_during_a_handoff: (test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
-    loss_does_not_wait_for_intents: (partial(unsettled, "s3"), "half of a transaction"),
-    loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
+    loss_does_not_wait_for_intents: (partial(unresolved, "s3"), "half of a transaction"),
+    loss_does_not_wait_for_decisions: (partial(unresolved, "s2"), "half of a transaction"),
 }
 
 

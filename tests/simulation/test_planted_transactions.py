@@ -32,19 +32,19 @@ def intents_do_not_block_writes(monkeypatch: pytest.MonkeyPatch) -> None:
 def reads_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """A read does not wait for a committed transaction that locks its key."""
     monkeypatch.setattr(BlockedReads, "blocked_gets", lambda self, batch: [])
-    # Delay the settling of intents.
-    monkeypatch.setattr(Transactions, "_settle", lambda self, run, *, commit: None)
+    # Delay the resolving of intents.
+    monkeypatch.setattr(Transactions, "_resolve", lambda self, run, *, commit: None)
 
 
 def _passes_intents(monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
     """Let the reads of one type of request skip the wait."""
-    when_settled = BlockedReads.when_settled
+    when_resolved = BlockedReads.when_resolved
 
     def skip(self: BlockedReads, tokens: Any, level: str, deadline_ns: int, read: Any, fail: Any) -> None:
         is_chosen = kind in map(type, getattr(read, "args", ()))
-        when_settled(self, tokens, "one" if is_chosen else level, deadline_ns, read, fail)
+        when_resolved(self, tokens, "one" if is_chosen else level, deadline_ns, read, fail)
 
-    monkeypatch.setattr(BlockedReads, "when_settled", skip)
+    monkeypatch.setattr(BlockedReads, "when_resolved", skip)
 
 
 def history_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,12 +71,12 @@ def failed_condition_repeated_as_a_conflict(monkeypatch: pytest.MonkeyPatch) -> 
 
 def only_the_home_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Participants drop the writes of a committed transaction."""
-    settle = Transactions._settle
+    resolve = Transactions._resolve
 
     def drop(self: Transactions, run: Any, *, commit: bool) -> None:
-        settle(self, run, commit=False)
+        resolve(self, run, commit=False)
 
-    monkeypatch.setattr(Transactions, "_settle", drop)
+    monkeypatch.setattr(Transactions, "_resolve", drop)
 
 
 def intents_lost_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,11 +110,11 @@ def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each group applies its writes as soon as it has voted."""
     on_vote = Transactions._on_vote
 
-    def settle(self: Transactions, run: Any, *vote: Any) -> None:
-        self._settle(run, commit=True)
+    def resolve(self: Transactions, run: Any, *vote: Any) -> None:
+        self._resolve(run, commit=True)
         on_vote(self, run, *vote)
 
-    monkeypatch.setattr(Transactions, "_on_vote", settle)
+    monkeypatch.setattr(Transactions, "_on_vote", resolve)
 
 
 def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -253,7 +253,7 @@ def intent_dropped_without_a_decision(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def decision_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The home group forgets which attempt it has committed before the others have settled it."""
+    """The home group forgets which attempt it has committed before the others have resolved it."""
     monkeypatch.setattr(LockTable, "_record_commit", lambda self, step: None)
 
 

@@ -14,7 +14,7 @@ class Drained(Message, tag="drain"):
 
 
 class Drain(NodeRequest[Drained], tag="drain"):
-    """Hold back the commits of transactions over several groups, and reply when the earlier ones are settled."""
+    """Hold back the commits of transactions over several groups, and reply when the earlier ones are resolved."""
 
     group: Id
 

@@ -85,7 +85,7 @@ async def test_an_aborted_transaction_names_the_conflicting_key(db: Client, chan
     assert last == ["aborted", await shards(db, *keys), changed]
 
 
-async def test_an_abandoned_transaction_is_aborted_and_settled(db: Client, cluster: Cluster) -> None:
+async def test_an_abandoned_transaction_is_aborted_and_resolved(db: Client, cluster: Cluster) -> None:
     """Imitate a node that dies after it has placed an intent and before it requests the decision."""
     await db.put("zebra", "before")
     home, other = (await shards(db, "apple", "zebra")).split(",")

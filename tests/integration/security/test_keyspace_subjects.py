@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.transactions import ABORTED, SETTLE, Step
+from bus_kv.protocol.transactions import ABORTED, RESOLVE, Step
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.protocol.watch import Cursor
 from tests.support.cluster import assert_failure, cluster_on, unique
@@ -133,7 +133,7 @@ def columnar(kind: int, value: bytes | None = None, **fields: Any) -> dict[str, 
 
 async def test_batches_to_a_node_stay_in_the_keyspace(cluster: Cluster) -> None:
     head = {"group": "g1", "epoch": (await cluster.shard())["epoch"]}
-    step = Step(SETTLE, ("victim", 1), "n1/x", home=("default", b"secret"))
+    step = Step(RESOLVE, ("victim", 1), "n1/x", home=("default", b"secret"))
     settle, abort = step.encode(), step._replace(kind=ABORTED).encode()
     get = columnar(b.GET)
     forged = {

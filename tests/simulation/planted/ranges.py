@@ -93,7 +93,7 @@ def deleted_records_stay_cached(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def lost_keys_stay_locked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A transaction is settled with keys that its group has lost since."""
+    """A transaction is resolved with keys that its group has lost since."""
     for name in ("lose", "lose_at_end"):
         monkeypatch.setattr(Locks, name, lambda self, lost: None)
 

@@ -13,7 +13,7 @@ from bus_kv.protocol.batch import INCR, Batch, BatchReply
 from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.transactions import PREPARE, SETTLE, Step
+from bus_kv.protocol.transactions import PREPARE, RESOLVE, Step
 from nodes.kv.expiry import Expiry
 from nodes.kv.scan import PageReader
 from nodes.kv.table import is_expired
@@ -126,7 +126,7 @@ def test_a_locked_key_does_not_expire(alone: Alone) -> None:
         alone.commit()
     assert scanned(alone) == [KEYS[0]]
     assert alone.get(KEYS[0]) == b"v"
-    assert not do([b.TXN_STEP], [order(SETTLE)], 2).failures
+    assert not do([b.TXN_STEP], [order(RESOLVE)], 2).failures
     alone.commit()
     assert alone.get(KEYS[0]) is None
     alone.log.clock_ms = 1300

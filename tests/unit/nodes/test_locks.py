@@ -14,7 +14,7 @@ from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
 from bus_kv.protocol.transactions import (
     PREPARE,
-    SETTLE,
+    RESOLVE,
     Intent,
     OpenTransactions,
     Step,
@@ -91,8 +91,8 @@ def test_locks_track_the_earliest_time_a_prepared_write_may_have_committed() -> 
     other = step_batch(Step(PREPARE, ("other", 1), "other", ("default", b"a"), [("g1", 0)]).encode())
     locks.commit(LoggedBatch(joined(other, puts([b"n"])), bytes([b.MISSING, b.CREATED]), b"", 1, 3, 0, 0), 7)
     assert (locks.complete_ns(get_m), locks.complete_ns(get_n)) == (5, 7)
-    settled = step_batch(STEP._replace(kind=SETTLE).encode())
-    locks.commit(LoggedBatch(settled, bytes([b.MISSING]), b"", 1, 5, 0, 0), 9)
+    resolved = step_batch(STEP._replace(kind=RESOLVE).encode())
+    locks.commit(LoggedBatch(resolved, bytes([b.MISSING]), b"", 1, 5, 0, 0), 9)
     assert locks.complete_ns(get_m) == NEVER_NS
     assert Locks(locks.encoded).complete_ns(get_n) == 0, "after a restart it is not known"
 

@@ -1,4 +1,4 @@
-"""Settling a transaction that has several intents in one group."""
+"""Resolving a transaction that has several intents in one group."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, Batch, BatchReply, Sizes, joined, operation_bytes
 from bus_kv.protocol.operations import KINDS
-from bus_kv.protocol.transactions import COMMITTED, NONE_LEFT, PREPARE, SETTLE, Step
+from bus_kv.protocol.transactions import COMMITTED, NONE_LEFT, PREPARE, RESOLVE, Step
 from nodes.kv.request import Request
 from tests.support.state import puts
 from tests.support.trio import LATE_NS, Trio, calling
@@ -37,9 +37,9 @@ class Group:
         assert isinstance(reply, BatchReply)
         return reply
 
-    def settle(self, number: int) -> bytes | None:
-        """Send a SETTLE and return the number of remaining intents from its reply."""
-        step = STEP._replace(kind=SETTLE, commit=True)
+    def resolve(self, number: int) -> bytes | None:
+        """Send a RESOLVE and return the number of remaining intents from its reply."""
+        step = STEP._replace(kind=RESOLVE, commit=True)
         reply = self.do(joined(step_batch(b"m", step), step_batch(b"o")), number)
         assert not reply.failures
         return (reply.values or [None])[0]
@@ -50,7 +50,7 @@ class Group:
 
 
 @pytest.mark.parametrize("pieces", [(b"m", b"no"), (b"mn", b"o"), (b"m", b"o")])
-def test_a_repeated_settle_settles_nothing_more(pieces: tuple[bytes, bytes]) -> None:
+def test_a_repeated_resolve_resolves_nothing_more(pieces: tuple[bytes, bytes]) -> None:
     """If the repeat reported that no intent is left, the home group would forget the decision too early."""
     group = Group()
     for number, keys in enumerate(pieces, 1):
@@ -67,8 +67,8 @@ def test_a_repeated_settle_settles_nothing_more(pieces: tuple[bytes, bytes]) -> 
 
 
 @pytest.mark.parametrize("spare", [0, 60, 500, 6000])
-def test_every_accepted_intent_can_be_settled(spare: int) -> None:
-    """A touch copies the value into the log, and the SETTLE step may be longer than the PREPARE step."""
+def test_every_accepted_intent_can_be_resolved(spare: int) -> None:
+    """A touch copies the value into the log, and the RESOLVE step may be longer than the PREPARE step."""
     group = Group()
     room = Sizes(1 << 20).batch - ENVELOPE_BYTES - 3 * operation_bytes(b"m", STEP.encode()) - spare
     for number, (key, size) in enumerate([(b"m", room // 2), (b"o", room // 2)], 1):
@@ -81,7 +81,7 @@ def test_every_accepted_intent_can_be_settled(spare: int) -> None:
     assert group.intents == 0
 
 
-def test_an_intent_is_settled_after_max_payload_was_reduced() -> None:
+def test_an_intent_is_resolved_after_max_payload_was_reduced() -> None:
     group = Group()
     group.do(Batch(bytes([b.PUT]), [b"m"], [b"x" * 500_000]), 1)
     touch = Batch(bytes([KINDS["touch"]]), [b"m"], [None], ttls_ms={0: 10**6})

@@ -14,7 +14,7 @@ from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange
-from bus_kv.protocol.transactions import PREPARE, SETTLE, Step
+from bus_kv.protocol.transactions import PREPARE, RESOLVE, Step
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from tests.simulation.simulator.state import Group
@@ -121,12 +121,12 @@ def test_an_intent_of_a_lost_key_writes_nothing(owner: Owner) -> None:
 
     carry(1, PREPARE, puts([A, Z], b"held"))
     owner.change(lose=UPPER)
-    carry(2, SETTLE)
+    carry(2, RESOLVE)
     owner.flush()
     assert (owner.get(A), owner.sizes, owner.disk.mark.held) == (b"held", (1, 5), b"")
 
 
-def test_an_intent_is_not_settled_against_lost_records(owner: Owner) -> None:
+def test_an_intent_is_not_resolved_against_lost_records(owner: Owner) -> None:
     def step(number: int, what: str, key: bytes, *held: Batch) -> Batch:
         order = Step(what, ("t", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
         batch = joined(Batch(bytes([b.TXN_STEP]), [key], [order.encode()]), *held)
@@ -139,11 +139,11 @@ def test_an_intent_is_not_settled_against_lost_records(owner: Owner) -> None:
     successor, told = Owner(), list[Any]()
     successor.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
     successor.commit()
-    settle = step(2, SETTLE, NO_KEYSPACE + b"-")
-    successor.store.execute(Request(settle, settle.encode(), 1, 2**62, calling(told.append)), lambda *_: None)
+    resolve = step(2, RESOLVE, NO_KEYSPACE + b"-")
+    successor.store.execute(Request(resolve, resolve.encode(), 1, 2**62, calling(told.append)), lambda *_: None)
     assert [*map(type, told)] == [WrongShard]
     successor.flush()
-    successor.do(settle)
+    successor.do(resolve)
     successor.commit()
     assert successor.get(Z) == b"1"
 
@@ -161,7 +161,7 @@ def test_a_replica_recounts_if_its_snapshot_lacks_lost_rows(owner: Owner) -> Non
 
 
 def test_a_request_from_the_callback_of_a_reply_reads_the_values_that_it_needs() -> None:
-    """Recovery settles a prepared touch in the callback of its query, whose lookup has not read the value."""
+    """Recovery resolves a prepared touch in the callback of its query, whose lookup has not read the value."""
     writer = Owner()
     writer.change(gain=Ranges(WHOLE))
     writer.flush()

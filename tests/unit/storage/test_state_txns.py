@@ -12,7 +12,7 @@ from bus_kv.core.disk import Ended, HistoryOf, Mark, ShardBounds
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, position_of, prefix_of, token_range
-from bus_kv.protocol.transactions import ABORTED, COMMITTED, PREPARE, SETTLE, Intent, OpenTransactions, Step
+from bus_kv.protocol.transactions import ABORTED, COMMITTED, PREPARE, RESOLVE, Intent, OpenTransactions, Step
 from tests.support.maps import PREFIX, WHOLE
 from tests.support.state import S1, State, Writer, puts, tokens, transfer
 
@@ -118,8 +118,8 @@ def test_an_abort_that_any_client_may_send_breaks_nothing(state: State, value: A
 
 
 def test_prepared_writes_get_the_request_id_of_their_transaction(state: State) -> None:
-    settle = one(b.TXN_STEP, b"x", STEP._replace(kind=SETTLE, commit=True).encode())
-    batch = numbered(1, settle, puts(tokens(b"x", b"y")))
+    resolve = one(b.TXN_STEP, b"x", STEP._replace(kind=RESOLVE, commit=True).encode())
+    batch = numbered(1, resolve, puts(tokens(b"x", b"y")))
     batch.client = "a node"
     state.do(Writer().flush((batch, bytes([b.MISSING, b.CREATED, b.CREATED]))))
     [version] = state.ask(HistoryOf("g1", PREFIX + b"y", None, 9, 1000))

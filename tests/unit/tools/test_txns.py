@@ -55,7 +55,7 @@ def views() -> Iterator[Views]:
 async def test_the_list_has_each_undecided_transaction_once(views: Views) -> None:
     for i in range(6):
         views.decide(f"{i}", f"c:{i}")
-    views.hold("7", "c:0")  # decided long ago, and not settled yet
+    views.hold("7", "c:0")  # decided long ago, and not resolved yet
     views.hold("5.5", "c:9")
     views.hold("5.6", "c:9")
     db = cast("Client", views)
