@@ -700,7 +700,7 @@ class Session(Router):
             return pending
         batch = pending.batch
         if batch.kinds[0] == b.ABORT:
-            self._unfinished.set_home_keys(batch, pending.keyspace, self._keyspaces)
+            self._unfinished.set_deciding_keys(batch, pending.keyspace, self._keyspaces)
             return pending
         cancelled = [i for i, h in enumerate(pending.handles) if self._unfinished.is_cancelled(h)]
         if cancelled:

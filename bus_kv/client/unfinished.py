@@ -20,7 +20,7 @@ from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.replies import OperationOutcome
 from bus_kv.protocol.requests import DataRequest, RequestId, ScanRequest
 from bus_kv.protocol.shard_map import Keyspace
-from bus_kv.protocol.transactions import home_of
+from bus_kv.protocol.transactions import deciding_key_of
 from bus_kv.protocol.verbs import parse_request
 from bus_kv.routing.atomic import Collector
 from bus_kv.routing.pending import PendingBatch
@@ -78,10 +78,10 @@ def writes_of_call(
 def write_of_transaction(
     id: RequestId, refs: list[tuple[str, bytes]], keyspaces: Mapping[str, Keyspace]
 ) -> dict[WriteId, list[KeyRef]]:
-    """Return the single write, at the home key, that represents a transaction."""
-    keyspace, home = home_of(refs, keyspaces)
+    """Return the single write, at the deciding key, that represents a transaction."""
+    keyspace, deciding_key = deciding_key_of(refs, keyspaces)
     client, number = id
-    return {WriteId(client, keyspace, number, 0, home): [*refs]}
+    return {WriteId(client, keyspace, number, 0, deciding_key): [*refs]}
 
 
 @dataclass(slots=True, eq=False)
@@ -168,15 +168,15 @@ class Unfinished:
         self._resolving.update(due)
         return due
 
-    def set_home_keys(self, aborts: Batch, keyspace: str, keyspaces: Mapping[str, Keyspace]) -> None:
-        """Recompute the home key in each transaction's ABORT.
+    def set_deciding_keys(self, aborts: Batch, keyspace: str, keyspaces: Mapping[str, Keyspace]) -> None:
+        """Recompute the deciding key in each transaction's ABORT.
 
-        The home key depends on the keyspace's policy, which may have been unknown when the write was recorded.
+        The deciding key depends on the keyspace's policy, which may have been unknown when the write was recorded.
         """
         for i, key in enumerate(aborts.keys if keyspace in keyspaces else ()):
             refs = self.writes.get(WriteId(aborts.client, keyspace, *aborts.identity(i), key), [])
             if len(refs) > 1:
-                _, aborts.keys[i] = home_of([(name, own or b"") for name, own in refs], keyspaces)
+                _, aborts.keys[i] = deciding_key_of([(name, own or b"") for name, own in refs], keyspaces)
 
     def on_abort_result(self, write: WriteId, results: list[OperationOutcome]) -> None:
         """Unblock the keys. If the ABORT failed, the next blocked write triggers another one."""

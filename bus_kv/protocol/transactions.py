@@ -47,8 +47,8 @@ def written(batch: Batch, keyspaces: Sequence[str]) -> list[QualifiedKey]:
     return writes or [*zip(keyspaces, batch.keys, strict=True)]
 
 
-def home_of(keys: Sequence[QualifiedKey], known: Mapping[str, Keyspace]) -> QualifiedKey:
-    """Return the home key: the key with the lowest position in the first keyspace by name (T1)."""
+def deciding_key_of(keys: Sequence[QualifiedKey], known: Mapping[str, Keyspace]) -> QualifiedKey:
+    """Return the deciding key: the key with the lowest position in the first keyspace by name (T1)."""
     keyspace, key = min(keys)
     if keyspace in known and known[keyspace].policy == "hash":
         key = min([k for own, k in keys if own == keyspace], key=partial(position_of, "hash"))
@@ -65,11 +65,11 @@ class Step(NamedTuple):
     """One step of two-phase commit. It is the value of a TXN_STEP operation or, for an abort, of an ABORT.
 
     - PREPARE, at a participant: store the rest of the batch and lock its keys.
-    - COMMITTED, at home: this attempt has committed; its intents are not resolved yet.
-    - ABORTED, at home: the transaction will never commit, because one of its conditions has failed.
+    - COMMITTED, at the deciding group: this attempt has committed; its intents are not resolved yet.
+    - ABORTED, at the deciding group: the transaction will never commit, because one of its conditions has failed.
     - ABORTED_BY_QUOTA and ABORTED_BY_CONFLICT: the same because of a quota, and for any other reason.
     - RESOLVE, at a participant: release the attempt's first intent, and apply its writes if `commit`.
-    - FORGET, at home: all intents are resolved, so drop the COMMITTED step.
+    - FORGET, at the deciding group: all intents are resolved, so drop the COMMITTED step.
 
     The log stores the fields by position, so their order must not change. The stored names are older than these.
     """
@@ -78,13 +78,13 @@ class Step(NamedTuple):
     txn: TxnId
     attempt: str
     """The id of the attempt, which starts with the id of the driving node. At most one attempt commits."""
-    home: QualifiedKey = ("", b"")
+    deciding_key: QualifiedKey = ("", b"")
     """The key whose group decides."""
     groups: list[tuple[Id, Count]] = []  # noqa: RUF012  # never changed
-    """(id, first epoch) of the home group, then of each participant. The home group may also be a participant."""
+    """(id, first epoch) of the deciding group, then of each participant. One group may have both roles."""
     commit: bool = False
     shards: list[Id] = []  # noqa: RUF012  # never changed
-    """The first few shards involved, starting with the home shard."""
+    """The first few shards involved, starting with the deciding shard."""
     took_ms: TimeMs = 0
     """The time from the start of the transaction to this step. Recovery counts from the intent."""
     refused: bytes = b""

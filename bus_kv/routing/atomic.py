@@ -18,7 +18,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch, BatchReply
 from bus_kv.protocol.replies import BatchResults, OperationOutcome, result_of
 from bus_kv.protocol.requests import DataRequest, RequestId
-from bus_kv.protocol.transactions import fingerprint, home_of, written
+from bus_kv.protocol.transactions import deciding_key_of, fingerprint, written
 from bus_kv.routing.pending import PendingBatch
 from bus_kv.routing.router import Router
 
@@ -68,8 +68,8 @@ def submit_atomic(
         return None
     offset, batch.keyspaces = 0, request.keyspaces
     if batch.kinds.count(b.GET) < count:
-        # Record the decision at the home key, where a retry finds it even if the keys have moved apart.
-        batch = _with_decision(request, *home_of(written(batch, keyspaces), shard_map.keyspaces))
+        # Record the decision at the deciding key, where a retry finds it even if the keys have moved apart.
+        batch = _with_decision(request, *deciding_key_of(written(batch, keyspaces), shard_map.keyspaces))
         offset, count = 1, count + 1
     data_bytes = batch.data_bytes
     size = ENVELOPE_BYTES + data_bytes + OPERATION_BYTES * count + sum(map(len, batch.keyspaces))
@@ -88,10 +88,10 @@ def submit_atomic(
     return execute(router, request.keyspace, batch, on_results, now_ns, timeout_ns=timeout_ns)
 
 
-def _with_decision(request: DataRequest, keyspace: str, home: bytes) -> Batch:
+def _with_decision(request: DataRequest, keyspace: str, deciding_key: bytes) -> Batch:
     """Return a copy of the request's operations that starts with a DECIDE."""
     own = request.batch
-    batch = Batch(bytes([b.DECIDE]) + own.kinds, [home, *own.keys], [fingerprint(request), *own.values])
+    batch = Batch(bytes([b.DECIDE]) + own.kinds, [deciding_key, *own.keys], [fingerprint(request), *own.values])
     batch.indexes = [0, *range(FIRST_INDEX, FIRST_INDEX + len(own.keys))]
     for i, condition in own.conditions.items():
         batch.conditions[i + 1] = condition

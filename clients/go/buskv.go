@@ -502,8 +502,8 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 		if op.changesKey() && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
 			cancels := []Option{merge(field("key", op.Key), Option{"index": first + i})}
 			if verb == "txn" { // the lowest key in its first keyspace decides it
-				keyspace, home, _ := strings.Cut(slices.Min(written), " ")
-				if cancels[0] = field("key", home); keyspace != kv.config.Keyspace {
+				keyspace, decidingKey, _ := strings.Cut(slices.Min(written), " ")
+				if cancels[0] = field("key", decidingKey); keyspace != kv.config.Keyspace {
 					cancels[0]["keyspace"] = keyspace
 				}
 			}

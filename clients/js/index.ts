@@ -369,7 +369,7 @@ export class KV {
       if (op === "get" || result.code !== "OUTCOME_UNKNOWN") continue;
       result.request_id = message.id;
       if (!changesKey(op)) continue;
-      const target = verb === "txn" ? this.#homeOf(written) : { key, index: first + i };
+      const target = verb === "txn" ? this.#decidingKeyOf(written) : { key, index: first + i };
       const cancel = { ...target, request_id: message.id };
       const name = key.toString("latin1");
       this.#abandoned.set(name, [...(this.#abandoned.get(name) ?? []), cancel]);
@@ -378,7 +378,7 @@ export class KV {
   }
 
   /** Returns the key that decides a transaction: the lowest one in its first keyspace. */
-  #homeOf(written: Fields[]): Fields {
+  #decidingKeyOf(written: Fields[]): Fields {
     const keyspaceOf = (op: Fields): string => op.keyspace ?? this.keyspace;
     const [first] = written.map(keyspaceOf).sort();
     const keys = written.filter((op) => keyspaceOf(op) === first).map((op) => op.key);

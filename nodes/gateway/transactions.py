@@ -3,9 +3,9 @@
 The node that receives the request drives the transaction. This file follows its steps:
 
 1. Prepare: each participant group evaluates its operations and locks their keys.
-2. Decide: the home group commits the transaction together with its own operations, or records an abort.
+2. Decide: the deciding group commits the transaction together with its own operations, or records an abort.
 3. Reply to the client.
-4. Resolve: the participants apply or drop their intents. Then the home group forgets the decision.
+4. Resolve: the participants apply or drop their intents. Then the deciding group forgets the decision.
 
 Each step is an atomic batch for one group, which the gateway sends and retries. kv/locks.py is the groups' side. If the
 driving node dies, the primaries finish the transaction; see "recovery" below.
@@ -57,12 +57,12 @@ GroupId: TypeAlias = tuple[str, int]
 INTENT_TIMEOUT_NS = 250 * MILLISECOND_NS
 """A participant queries the decision for an intent that is older than this."""
 DECISION_TIMEOUT_NS = SECOND_NS
-"""The home group's primary resolves a decision that is older than this."""
+"""The deciding group's primary resolves a decision that is older than this."""
 LIVE_NODE_FACTOR = 9
 """While the driving node is up, both timeouts are multiplied by this and extended by `Step.patience`. The node may only
 be slow, and a query aborts its transaction."""
 ORPHAN_MS = 5000
-"""How long an intent waits if its home group is deleted. A former member may still know of a commit."""
+"""How long an intent waits if its deciding group is deleted. A former member may still know of a commit."""
 RETRY_NS = 50 * MILLISECOND_NS
 FORGET_NS, FORGET_COUNT_MAX = 20 * MILLISECOND_NS, 256
 """FORGET steps are collected for this long and sent in batches of up to this size."""
@@ -107,8 +107,8 @@ class _Commit:
     txn: _Transaction
     step: Step
     """The PREPARE step. The other steps are derived from it."""
-    at_home: list[int]
-    """The operations that the home group executes with the decision."""
+    with_decision: list[int]
+    """The operations that the deciding group executes with the decision."""
     prepared: list[list[list[int]]]
     """The operations of each participant, in pieces that fit into a log entry."""
     results: list[OperationOutcome]
@@ -166,33 +166,33 @@ class Transactions(TimedComponent):
         """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard, ShardUnavailable, ValueTooLarge."""
         request, batch, map = txn.request, txn.request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
-        home = t.home_of(t.written(batch, batch.keyspaces), map.keyspaces)
-        decider = shard_of(home[1], home[0], map)
+        deciding_key = t.deciding_key_of(t.written(batch, batch.keyspaces), map.keyspaces)
+        decider = shard_of(deciding_key[1], deciding_key[0], map)
         shards = [shard_of(*key, map) for key in zip(batch.keys, batch.keyspaces, strict=True)]
         by_group: dict[str, list[int]] = {}
         for i, shard in enumerate(shards):
             by_group.setdefault(shard.group, []).append(i)
-        assert decider.group in by_group, "T1: the home group owns a key of the transaction"
+        assert decider.group in by_group, "T1: the deciding group owns a key of the transaction"
         for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
             self._check_floor(map.groups[id], keyspace)
         client, number = self._node.request_ids.next()
         named = [map.keyspaces[name] for name in dict.fromkeys(batch.keyspaces)]
         growth = {keyspace.prefix: 0 for keyspace in named if keyspace.quota_bytes is not None and map.format >= 3}
         prepared = {group: self._split(batch, indexes, len(growth)) for group, indexes in by_group.items()}
-        # If its operations do not fit beside the decision, the home group is a participant too.
-        at_home = sorted(prepared.pop(decider.group)[0]) if len(prepared[decider.group]) == 1 else []
+        # If its operations do not fit beside the decision, the deciding group is a participant too.
+        with_decision = sorted(prepared.pop(decider.group)[0]) if len(prepared[decider.group]) == 1 else []
         pieces = max([len(own) for own in prepared.values()], default=1)
         step = Step(
             t.PREPARE,
             txn.id,
             attempt=f"{self._node.config.id}/{b.shown_client(client)}:{number}",  # clients can read it
-            home=home,
+            deciding_key=deciding_key,
             groups=[(group, map.groups[group].created) for group in (decider.group, *prepared)],
             shards=[*dict.fromkeys([shard.id for shard in (decider, *shards)])][:SHARDS_MAX],
             trace=batch.traces[0][2] if batch.traces else None,
             patience=pieces + txn.extra_time_ns // INTENT_TIMEOUT_NS,
         )
-        return _Commit(txn, step, at_home, [*prepared.values()], [{}] * len(batch), growth or None)
+        return _Commit(txn, step, with_decision, [*prepared.values()], [{}] * len(batch), growth or None)
 
     def _check_floor(self, group: Group, keyspace: str) -> None:
         """Refuse at once if a group has fewer disks than its floor (R13). Each intent would need resolving later."""
@@ -265,14 +265,14 @@ class Transactions(TimedComponent):
     # ---- step 2: decide ----
 
     def _commit(self, attempt: _Commit) -> None:
-        """Ask the home group to commit. It refuses if one of its operations fails, or after an earlier abort."""
+        """Ask the deciding group to commit. It refuses if one of its operations fails, or after an earlier abort."""
         assert (attempt.votes, attempt.refusal) == (len(attempt.prepared), None), "T3: all voted yes"
         step, request = self._decision(attempt, t.COMMITTED), attempt.txn.request
-        decide = _single(b.DECIDE, step.home, t.fingerprint(request))
-        batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode(attempt.growth)))
-        if attempt.at_home:
-            batch = joined(batch, request.batch.select(attempt.at_home))
-        batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
+        decide = _single(b.DECIDE, step.deciding_key, t.fingerprint(request))
+        batch = joined(decide, _single(b.TXN_STEP, step.deciding_key, step.encode(attempt.growth)))
+        if attempt.with_decision:
+            batch = joined(batch, request.batch.select(attempt.with_decision))
+        batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.with_decision)]
         self._send(step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn, attempt.txn)
 
     def _decision(self, attempt: _Commit, kind: str) -> Step:
@@ -285,7 +285,7 @@ class Transactions(TimedComponent):
             has_won = "code" not in results[1]
             if not has_won:  # another attempt committed first, so these votes are void
                 attempt.results = [not_kept().to_body() for _ in attempt.results]
-            for i, result in zip(attempt.at_home, results[FIRST_INDEX:], strict=True):
+            for i, result in zip(attempt.with_decision, results[FIRST_INDEX:], strict=True):
                 attempt.results[i] = result
             self._reply(attempt, {"results": attempt.results})
             self._resolve(attempt, commit=has_won)
@@ -293,7 +293,7 @@ class Transactions(TimedComponent):
             self._reply(attempt, failure)
             self._resolve(attempt, commit=False)
         elif failure.definite:  # the abort finds out whether a CONFLICT is the stored decision
-            self._record_refusal(attempt, failure, results[0], attempt.at_home)
+            self._record_refusal(attempt, failure, results[0], attempt.with_decision)
             self._abort(attempt)
         else:
             self._reply(attempt, failure)  # the outcome is unknown, so recovery resolves the intents
@@ -312,7 +312,7 @@ class Transactions(TimedComponent):
             self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
 
     def _abort_unless_decided(self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]) -> None:
-        """Query the decision. If there is none, the home group records an abort (T5).
+        """Query the decision. If there is none, the deciding group records an abort (T5).
 
         `on_decision` gets a winner or a failure. The winner is the id of the committed attempt, or "" if that attempt
         is already resolved. A final failure is the recorded abort; any other is a failure of the query.
@@ -325,10 +325,10 @@ class Transactions(TimedComponent):
         assert step.kind in (*_ABORTS.values(), t.ABORTED_BY_CONFLICT), "T5: a query never commits"
         if self._node.map.format < t.ABORT_CAUSES_FORMAT:
             step = step._replace(kind=t.ABORTED)
-        group, home = self._current_home(step)
-        if home is None:
+        group, deciding_key = self._current_decider(step)
+        if deciding_key is None:
             step = step._replace(handed=self._node.map.handed(group[0]))
-        batch = joined(_single(b.DECIDE, home), _single(b.ABORT, home, step.encode()))
+        batch = joined(_single(b.DECIDE, deciding_key), _single(b.ABORT, deciding_key, step.encode()))
         batch.traces = step.traces(2)
         self._send(group, batch, on_results, step.txn)
 
@@ -405,11 +405,11 @@ class Transactions(TimedComponent):
                 self._finish(step)
 
     def _finish(self, step: Step) -> None:
-        """Let the home group forget a commit if every participant has resolved. Otherwise recovery tries again."""
+        """Let the deciding group forget a commit if every participant has resolved. Otherwise recovery tries again."""
         finished = self._resolving.pop(step.attempt)
         assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its intents"
         if step.commit and all(finished):
-            self._to_forget.append(Step(t.FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
+            self._to_forget.append(Step(t.FORGET, step.txn, step.attempt, step.deciding_key, step.groups[:1]))
             self.timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
 
     def _forget(self) -> None:
@@ -417,11 +417,11 @@ class Transactions(TimedComponent):
         steps, self._to_forget = self._to_forget[:count], self._to_forget[count:]
         if self._to_forget:
             self.timers.start_once(FORGET_TIMER, self._node.now_ns)
-        for home in dict.fromkeys([step.groups[0] for step in steps]):
-            values: list[bytes | None] = [s.encode() for s in steps if s.groups[0] == home]
+        for group in dict.fromkeys([step.groups[0] for step in steps]):
+            values: list[bytes | None] = [s.encode() for s in steps if s.groups[0] == group]
             batch = Batch(bytes([b.TXN_STEP]) * len(values), [NO_KEY] * len(values), values)
             for piece in split_batch(batch, self._node.sizes.batch):
-                self._send(home, piece, lambda _results: None)  # recovery handles a failure
+                self._send(group, piece, lambda _results: None)  # recovery handles a failure
 
     def on_deadline(self, now_ns: int) -> None:
         for timer in self.timers.pop_due(now_ns):
@@ -477,7 +477,7 @@ class Transactions(TimedComponent):
         is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
         if is_orphan and (step.took_ms < ORPHAN_MS or self._exists(step.groups[0])):
             return
-        # A forgotten request id counts as an abort: the home group keeps a commit until it is resolved (T4).
+        # A forgotten request id counts as an abort: the deciding group keeps a commit until it is resolved (T4).
         if failure is None or not failure.retriable:
             self._resolve_locally(group, step._replace(kind=t.RESOLVE, commit=winner == step.attempt))
 
@@ -499,7 +499,7 @@ class Transactions(TimedComponent):
         replica.submit(Request(batch, batch.encode(), epoch, deadline_ns, on_reply))
 
     def on_map(self, map: ShardMap) -> None:
-        """Resolve the commits of deleted home groups, which participants can no longer query."""
+        """Resolve the commits of deleted deciding groups, which participants can no longer query."""
         for replica in self._node.replicas.values():
             decisions = replica.store.locks.committed.decisions
             epoch = replica.log.promised[0]
@@ -511,14 +511,14 @@ class Transactions(TimedComponent):
 
     # ---- addressing groups ----
 
-    def _current_home(self, step: Step) -> tuple[GroupId, QualifiedKey | None]:
-        """Return the group that knows the transaction's request id, and the home key unless its shard is deleted.
+    def _current_decider(self, step: Step) -> tuple[GroupId, QualifiedKey | None]:
+        """Return the group that knows the transaction's request id, and the deciding key unless its shard is deleted.
 
-        Only that group may decide about an intent (T5). The id moves with the home key, and stays in the group that
+        Only that group may decide about an intent (T5). The id moves with the deciding key, and stays in the group that
         deletes the key's shard. After the dedup window a deleted range may be created in any group, so an old intent
-        queries its original home.
+        queries its original deciding group.
         """
-        map, (name, key), original = self._node.map, step.home, step.groups[0]
+        map, (name, key), original = self._node.map, step.deciding_key, step.groups[0]
         shard = map.shard_of(name, key)
         former = [
             was.group
@@ -534,7 +534,7 @@ class Transactions(TimedComponent):
         if not id or not self._exists(original) or (is_old and id != original[0]):
             return original, None
         is_served = shard is not None and shard.state in (ShardState.OK, ShardState.MOVING)
-        return (id, map.groups[id].created), step.home if is_served else None
+        return (id, map.groups[id].created), step.deciding_key if is_served else None
 
     def _exists(self, group: GroupId) -> bool:
         known = self._node.map.groups.get(group[0])

@@ -194,8 +194,8 @@ class Handoffs(TimedComponent):
     def _has_transactions(self, replica: Replica, ranges: Ranges) -> bool:
         """Return whether the ranges contain an intent or an unresolved decision, committed or not."""
         table, known = replica.store.locks.end, self._node.map.keyspaces
-        homes = [decision.home for decision in table.decisions.values()]
-        tokens = [known[name].token_of(key) for name, key in homes if name in known]
+        deciding_keys = [decision.deciding_key for decision in table.decisions.values()]
+        tokens = [known[name].token_of(key) for name, key in deciding_keys if name in known]
         tokens += [key for _, batch in table.intents.values() for key in batch.keys]
         return any(map(ranges.has, tokens))
 

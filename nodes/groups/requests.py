@@ -284,7 +284,7 @@ class Requests:
         # A step of two-phase commit may have no key. It then stands for the keyspace that decides.
         names = {*batch.keyspaces, keyspace}
         steps = (TXN_STEP,) if any(names) else (TXN_STEP, ABORT)  # the ABORT of a client has a key, and no step
-        names |= {step_of(batch, i).home[0] for i, k in enumerate(batch.kinds) if k in steps}
+        names |= {step_of(batch, i).deciding_key[0] for i, k in enumerate(batch.kinds) if k in steps}
         floors = [] if is_receipt else [floor_of(name, group, map) for name in names - {""}]
         if copies < (needed := max(floors or floors_in(group, map))):
             raise ShardUnavailable(below_floor(group, map, needed))

@@ -81,7 +81,7 @@ class LockTable:
                 self.writers[key] = attempt
 
     def _record_commit(self, step: Step) -> None:
-        """Record in the home group which attempt has committed (T3)."""
+        """Record in the deciding group which attempt has committed (T3)."""
         self._encoded.pop(step.txn, None)
         self.decisions[step.txn] = step
 
@@ -100,7 +100,7 @@ class LockTable:
                 self._readers.pop(key, None)
 
     def _forget(self, step: Step) -> None:
-        """Drop the home group's decision after all participants have resolved (T4)."""
+        """Drop the deciding group's decision after all participants have resolved (T4)."""
         self.decisions.pop(step.txn, None)
         self._encoded.pop(step.txn, None)
 
@@ -264,7 +264,7 @@ def locked_by_another() -> BusKVError:
 
 
 def is_commit(batch: Batch) -> bool:
-    """Return whether the batch asks the home group to commit a transaction."""
+    """Return whether the batch asks the deciding group to commit a transaction."""
     return batch.kinds[:2] == _COMMIT_HEAD
 
 

@@ -145,7 +145,7 @@ class Evaluator:
         self._added: dict[int, _Added] = {}
         """By operation. It stays empty unless a limit needs it."""
         self._reports_growth = False
-        """Whether this is an intent that leaves the quotas to the home group."""
+        """Whether this is an intent that leaves the quotas to the deciding group."""
         self.epoch, self._first, self.time_ms = position
         self.seq = self._first - 1
         self._has_copies = bool(batch.clients) and has_copies(batch)

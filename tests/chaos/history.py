@@ -72,7 +72,7 @@ class Call:
     """Whether a delete is a purge, which is applied even to an absent key."""
     is_atomic: bool = False
     is_remote: bool = False
-    """Whether this is a committed put outside its transaction's home group. Only the log has its version."""
+    """Whether this is a committed put outside its transaction's deciding group. Only the log has its version."""
     prefix: bytes | None = None
     """Prefix of a delete_prefix, which is recorded as one delete per matching key."""
     deleted: int | None = None

@@ -191,7 +191,7 @@ def _record(call: Call, result: dict[str, Any]) -> None:
         return  # The keys span groups, and the reply does not say which were deleted.
     is_unversioned = result.get("version") is None and (result.get("found") or call.kind is Kind.PUT)
     if call.is_atomic and is_unversioned:
-        # The transaction wrote this key outside its home group, so the reply has no version.
+        # The transaction wrote this key outside its deciding group, so the reply has no version.
         call.is_remote = call.kind is Kind.PUT
         return
     call.outcome = Outcome.DONE

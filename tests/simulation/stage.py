@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     """Selects messages by receiver and fields."""
 
 KEYS = ("a", "z")
-"""One key in the home group, and one in the other group."""
+"""One key in the deciding group, and one in the other group."""
 TWO_GROUPS = (Layout("default", [b"m"], ["g1", "g2"]),)
-VICTIMS = ("home", "participant", "executor", "coordinator", "client")
+VICTIMS = ("decider", "participant", "executor", "coordinator", "client")
 NOISE = ("heartbeat", "leader =", "ends =", "event.", ": beat", "here I am")
 """Words that mark trace lines as unrelated to the transaction."""
 
@@ -49,7 +49,7 @@ class Stage:
         self.cluster.start()
         self.outcomes: dict[str, Any] = {}
         self.client: Process
-        self.home: Process
+        self.decider: Process
         self.participant: Process
         self.executor: Process
         self.last_line = ""
@@ -72,9 +72,9 @@ class Stage:
         self.connect()
         cluster = self.cluster
         primaries = [cluster.map().groups[id].primary for id in ("g1", "g2")]
-        self.home, self.participant = [cluster.peers[name] for name in primaries]
+        self.decider, self.participant = [cluster.peers[name] for name in primaries]
         (self.executor,) = [node for node in cluster.nodes if node.name not in primaries]
-        nodes = (self.home, self.participant, self.executor)
+        nodes = (self.decider, self.participant, self.executor)
         cast = (*nodes, cluster.coordinators[0], self.client)
         return cast[VICTIMS.index(victim)]
 

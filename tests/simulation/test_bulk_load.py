@@ -30,7 +30,7 @@ class Loaded(Move):
 def test_a_refresh_passes_the_writes_that_fill_a_gateway() -> None:
     stage = Loaded(parked_bytes_max=20 * len(VALUE))
     assert isinstance(stage.executor.machine, NodeMachine)
-    stage.executor.machine.gateway.peers[stage.home.name].window.bytes_max = len(VALUE)
+    stage.executor.machine.gateway.peers[stage.decider.name].window.bytes_max = len(VALUE)
     stage.cluster.bus.extra_delay_ns = lambda body: 10**7 * (b"answers" in body)
     puts = stage.load(21, stage.executor.name)
     stage.rest(2)
@@ -45,24 +45,24 @@ def test_a_refresh_passes_the_writes_that_fill_a_gateway() -> None:
 
 def test_a_refresh_is_accepted_while_the_flush_lags_behind() -> None:
     stage = Loaded(unflushed_bytes_max=20 * len(VALUE), flush_interval_ms=600_000)
-    replica = stage.cluster.replica(stage.home.name, "g1")
+    replica = stage.cluster.replica(stage.decider.name, "g1")
     assert replica is not None
     replica.store.query_disk = lambda *_: None  # no flush ends
     for _ in range(12):
-        [put] = stage.load(1, stage.home.name)
+        [put] = stage.load(1, stage.decider.name)
         stage.rest(50)
     assert isinstance(stage.outcomes[put], Overloaded)
-    assert stage.refresh(stage.home.name)["found"]
+    assert stage.refresh(stage.decider.name)["found"]
 
 
 def test_bulk_writes_take_only_a_part_of_the_uncommitted_log() -> None:
     stage = Loaded(tail_bulk_bytes_max=4 * len(VALUE))
-    replica = stage.cluster.replica(stage.home.name, "g1")
+    replica = stage.cluster.replica(stage.decider.name, "g1")
     assert replica is not None
     stage.is_lost = entries_of("g1", stage.participant.name, stage.executor.name)
     for _ in range(20):
-        stage.send("batch", {"ops": [{"op": "put", "key": "b", "value": VALUE}]}, only=stage.home.name)
+        stage.send("batch", {"ops": [{"op": "put", "key": "b", "value": VALUE}]}, only=stage.decider.name)
     stage.rest(20)
     assert 3 * len(VALUE) < replica.log.tail.bytes < 6 * len(VALUE)
     stage.is_lost = None
-    assert stage.refresh(stage.home.name)["found"]
+    assert stage.refresh(stage.decider.name)["found"]

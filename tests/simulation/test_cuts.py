@@ -76,13 +76,13 @@ def test_the_check_catches_a_planted_bug(
 def test_a_cut_has_no_part_of_a_transaction_that_begins_after_the_drain(
     has_bug: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`stop` is late. A decision of the home group would reach the other group even later."""
+    """`stop` is late. A decision of the deciding group would reach the other group even later."""
     if has_bug:
         monkeypatch.setattr(pauses, "is_commit", lambda _batch: False)
     stage = Stage()
-    home = stage.begin("home")
+    decider = stage.begin("decider")
     cluster, sent = stage.cluster, list[str]()
-    replica = cluster.replica(home.name, "g1")
+    replica = cluster.replica(decider.name, "g1")
     assert replica is not None
 
     def delay_stop_ns(body: bytes) -> int:
@@ -94,7 +94,7 @@ def test_a_cut_has_no_part_of_a_transaction_that_begins_after_the_drain(
         return 100 * MILLISECOND_NS
 
     def delay_decision_ns(sender: str, receiver: str) -> int:
-        is_late = sender in (home.name, stage.executor.name) and receiver == stage.participant.name
+        is_late = sender in (decider.name, stage.executor.name) and receiver == stage.participant.name
         return 200 * MILLISECOND_NS if is_late and replica.store.locks.end.decisions else 0
 
     cluster.bus.extra_delay_ns, cluster.bus.distance_ns = delay_stop_ns, delay_decision_ns

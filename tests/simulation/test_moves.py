@@ -181,18 +181,18 @@ def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["s2", "s3"])
 def test_a_shard_moves_while_a_committed_transaction_is_not_resolved(shard: str) -> None:
-    """The node that executes the transaction gets no replies. The home key is in s2, the locked key in s3."""
+    """The node that executes the transaction gets no replies. The deciding key is in s2, the locked key in s3."""
     stage = Move()
     cluster = stage.cluster
     stage.order("g2", "s1")  # so both groups stay
     stage.end("g2", "s1")
     cluster.order(stage.client, "split", shard="s2", at="r")
     stage.lead("n1")
-    home = cluster.replica("n1", "g1")
-    assert home is not None
-    stage.is_lost = lambda to, f: to == "n3" and "type" not in f and bool(home.store.locks)
+    decider = cluster.replica("n1", "g1")
+    assert decider is not None
+    stage.is_lost = lambda to, f: to == "n3" and "type" not in f and bool(decider.store.locks)
     stage.send("txn", {"ops": [{"op": "put", "key": k, "value": "both"} for k in "pz"]}, only="n3")
-    stage.until(lambda: bool(home.store.locks.committed.decisions), "the decision")
+    stage.until(lambda: bool(decider.store.locks.committed.decisions), "the decision")
     stage.order("g3", shard)
     stage.rest(200)
     stage.faults.crash(cluster.peers["n3"])

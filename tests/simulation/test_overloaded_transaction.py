@@ -9,7 +9,7 @@ from nodes.kv.store import Store
 from tests.simulation.stage import Stage
 
 
-@pytest.mark.parametrize("group", ["g1", "g2"], ids=["home", "participant"])
+@pytest.mark.parametrize("group", ["g1", "g2"], ids=["decider", "participant"])
 def test_the_client_retries_until_the_transaction_commits(group: str, monkeypatch: pytest.MonkeyPatch) -> None:
     stage, refusals = Stage(), [Overloaded("full")]
     stage.connect()

@@ -69,7 +69,7 @@ def failed_condition_repeated_as_a_conflict(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setitem(write._REFUSALS, b.REFUSED, write._REFUSALS[b.CONFLICTED])
 
 
-def only_the_home_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
+def only_the_deciding_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Participants drop the writes of a committed transaction."""
     resolve = Transactions._resolve
 
@@ -118,7 +118,7 @@ def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The home group evaluates a decided transaction again."""
+    """The deciding group evaluates a decided transaction again."""
 
     def decide_again(self: Evaluator, digests: bytes) -> None:
         self.seen = {}
@@ -138,7 +138,7 @@ def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
         (values_of_a_watch_do_not_wait, "T6: a watch with values misses"),
         (conflict_repeated_as_a_failed_condition, "R6: a repeat got PRECONDITION_FAILED after CONFLICT"),
         (failed_condition_repeated_as_a_conflict, "R6: a repeat got CONFLICT after PRECONDITION_FAILED"),
-        (only_the_home_group_applies, "transaction"),
+        (only_the_deciding_group_applies, "transaction"),
         (intents_lost_in_a_restart, "liveness|transaction|is not in the log"),
         (reads_are_not_checked, "transactions: "),
         (versions_read_once, "transactions: "),

@@ -104,7 +104,7 @@ def test_every_repeat_gets_the_first_code(verb: str, cause: Cause, place: str, c
     stage.connect()
     stage.order(*move)
     stage.end(*move)
-    assert codes(stage, verb, fields) == expected, "after the home key has moved"
+    assert codes(stage, verb, fields) == expected, "after the deciding key has moved"
     assert [stage.value(key) for key in PLACES[place]] == [None, None]
 
 

@@ -41,12 +41,12 @@ def slow_down(stage: Stage, ns_per_byte: int, marker: bytes) -> None:
 
 
 async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
-    """Commit a transaction of the real client. The home primary drives one message; pieces go to no primary."""
+    """Commit a transaction of the real client. The deciding primary drives one message; pieces go to no primary."""
     session = stage.client.machine
     assert isinstance(session, Session)
 
     async def call(verb: str, fields: dict[str, Any], *, node: str = "") -> Any:
-        handle = stage.send(verb, fields, node or stage.home.name)
+        handle = stage.send(verb, fields, node or stage.decider.name)
         stage.until(lambda: handle in stage.outcomes, "a reply")
         if isinstance(stage.outcomes[handle], BusKVError):
             raise stage.outcomes[handle]
@@ -74,7 +74,7 @@ async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
 async def test_a_large_transaction_over_two_groups_commits(
     stage: Stage, keys: int, value_bytes: int, ns_per_byte: int
 ) -> None:
-    """The participant has one key. It must keep its intent while the home group works."""
+    """The participant has one key. It must keep its intent while the deciding group works."""
     epochs = [group.epoch for group in stage.cluster.map().groups.values()]
     slow_down(stage, ns_per_byte, b"-large-")
     names = [*[f"a-large-{i:05}" for i in range(keys - 1)], "z"]
@@ -117,7 +117,7 @@ def test_a_replica_catches_up_over_a_slow_link(stage: Stage) -> None:
     """The missing entry takes longer than the interval at which the replica asks for it."""
     stage.executor.cut_in = True
     fields = {"key": "a", "value": b"-large-" * 100_000}
-    handle = stage.send("put", fields, stage.home.name)
+    handle = stage.send("put", fields, stage.decider.name)
     stage.until(lambda: handle in stage.outcomes, "the put")
     slow_down(stage, 1000, b"-large-")
     stage.executor.cut_in = False

@@ -221,19 +221,19 @@ def reveal(stage: Stage) -> None:
 
 @pytest.mark.parametrize("waits", [True, False], ids=["as it is", "planted: no wait"])
 def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The driver dies after the decision. The new owner of the home key would not know it."""
+    """The driver dies after the decision. The new owner of the deciding key would not know it."""
     if not waits:
         monkeypatch.setattr(Handoffs, "_has_transactions", lambda *_: False)
     stage = staged_in("g3")
     stage.begin("executor")
     cluster = stage.cluster
-    home = cluster.replica(stage.home.name, "g1")
-    assert home is not None
+    decider = cluster.replica(stage.decider.name, "g1")
+    assert decider is not None
     stage.until(lambda: not stage.is_locked, "no transactions")
     monkeypatch.setattr("nodes.gateway.transactions.DECISION_TIMEOUT_NS", 3 * SECOND_NS)
     stage.send("txn", {"ops": [incr("a", 1), incr("z", 1, "other")]}, only=stage.executor.name)
     world = stage.world
-    world.run_until(world.now_ns + SECOND_NS, done=lambda: bool(home.store.locks.end.decisions))
+    world.run_until(world.now_ns + SECOND_NS, done=lambda: bool(decider.store.locks.end.decisions))
     stage.executor.crash()
     monkeypatch.setattr("nodes.gateway.transactions.INTENT_TIMEOUT_NS", SECOND_NS)
     reveal(stage)

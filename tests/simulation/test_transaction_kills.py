@@ -84,14 +84,14 @@ def test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role: str) ->
 
 
 def test_a_decision_that_is_sent_again_does_not_change() -> None:
-    """The home group commits, but its reply is lost. The retry finds the key held by another transaction."""
+    """The deciding group commits, but its reply is lost. The retry finds the key held by another transaction."""
     stage = Stage()
-    home = stage.begin("home")
+    decider = stage.begin("decider")
 
     def lose(message: Publish) -> None:
         if message.subject.startswith(f"_INBOX.{stage.executor.name}."):
-            home.tap, home.cut_out = tap, True
-            stage.world.at(stage.world.now_ns, partial(setattr, home, "cut_out", False))
+            decider.tap, decider.cut_out = tap, True
+            stage.world.at(stage.world.now_ns, partial(setattr, decider, "cut_out", False))
             operations = [{"op": "get", "key": KEYS[0]}, {"op": "put", "key": "zz", "value": "1"}]
             stage.send("txn", {"ops": operations}, only=stage.participant.name)
 
@@ -101,7 +101,7 @@ def test_a_decision_that_is_sent_again_does_not_change() -> None:
             pause = partial(stage.participant.pause, 700 * MILLISECOND_NS)
             stage.world.at(stage.world.now_ns, pause)
 
-    tap, home.tap, stage.world.on_trace = home.tap, lose, pause_node
+    tap, decider.tap, stage.world.on_trace = decider.tap, lose, pause_node
     operations = [{"op": "put", "key": key, "value": "both"} for key in KEYS]
     handle = stage.send("txn", {"ops": operations}, only=stage.executor.name)
     stage.until(lambda: handle in stage.outcomes, "the outcome")
@@ -143,7 +143,7 @@ def test_two_transactions_do_not_both_write_what_the_other_has_read() -> None:
 def test_a_request_that_is_forgotten_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """A duplicate of a committed transaction arrives when the result is no longer stored."""
     stage = Stage(dedup_runs_max=0, flush_interval_ms=100)
-    stage.begin("home")
+    stage.begin("decider")
     operations = [{"op": "put", "key": key, "value": "once"} for key in KEYS]
     reads = [{"key": key, "version": None} for key in KEYS]
     fields = {"ops": operations, "reads": reads, "request_id": "someone:1"}
@@ -193,15 +193,15 @@ def test_a_locked_key_is_deleted() -> None:
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
+def test_the_deciding_key_of_a_transaction_is_deleted(is_committed: bool) -> None:
     """The node that executes the transaction crashes. The other group must still follow the decision."""
     stage = Stage()
     cluster = stage.cluster
-    home = stage.begin("home")
+    decider = stage.begin("decider")
 
     def crash_executor(who: str, what: str) -> None:
         del who, what
-        replica = cluster.replica(home.name, "g1")
+        replica = cluster.replica(decider.name, "g1")
         assert replica is not None
         if replica.store.locks.committed.decisions if is_committed else stage.is_locked:
             stage.world.on_trace = None
@@ -217,8 +217,8 @@ def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
     stage.until(lambda: "version" in stage.request("put", key=KEYS[1], value="later"), "a free key")
 
 
-def test_a_lone_node_with_a_lowered_floor_releases_an_intent_whose_home_is_deleted() -> None:
-    """The abort then names no key, and the home group has no shard that tells its floor."""
+def test_a_lone_node_with_a_lowered_floor_releases_an_intent_whose_decider_is_deleted() -> None:
+    """The abort then names no key, and the deciding group has no shard that tells its floor."""
     stage = Move(min_copies=1)
     cluster = stage.cluster
     stage.lead("n1")
@@ -253,7 +253,7 @@ def intent_dropped_without_a_decision(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def decision_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The home group forgets which attempt it has committed before the others have resolved it."""
+    """The deciding group forgets which attempt it has committed before the others have resolved it."""
     monkeypatch.setattr(LockTable, "_record_commit", lambda self, step: None)
 
 

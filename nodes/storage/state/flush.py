@@ -473,8 +473,8 @@ def _decisions(logged: LoggedBatch) -> Iterator[tuple[object, ...]]:
     """Yield a row of `txns` for each transaction of a batch that starts with DECIDE.
 
     A transaction without writes shares the seq of a neighbour, so `place` stores its index in the batch. `key` is
-    the home token. `participants` come from the step; without a step, the view derives them from `key` and `tokens`.
-    `refused` is a user's key, not a token.
+    the token of the deciding key. `participants` come from the step; without a step, the view derives them from `key`
+    and `tokens`. `refused` is a user's key, not a token.
     """
     batch, outcomes, seq = logged.batch, logged.outcomes, logged.first
     applied = [0, *accumulate(outcomes.translate(_APPLIED))]

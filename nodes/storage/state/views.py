@@ -229,7 +229,7 @@ def _expressions(
 
 
 def _participants(shards: Sequence[ShardBounds]) -> str:
-    """Return an expression for the distinct shards of a transaction: the home first, deleted ones omitted."""
+    """Return an expression for the distinct shards of a transaction: the deciding one first, deleted ones omitted."""
     if len(shards) == 1:
         return schema.quoted(shards[0].shard)
     starts = {b"": ""}

@@ -181,7 +181,7 @@ async def test_above_its_quota_a_keyspace_refuses_only_what_grows_it(shared: Clu
         for key, value in items.items():
             tx.put(key, value)
 
-    # In one group, and with the new key at the home group and at the participant.
+    # In one group, and with the new key at the deciding group and at the participant.
     same = "1" * 600
     for items in ({"a": same, "b": "1"}, {"b": "1", "z": same}, {"a": same, "y": "1"}):
         with pytest.raises(QuotaExceeded):

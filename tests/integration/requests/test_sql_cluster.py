@@ -162,10 +162,10 @@ async def test_a_row_may_be_larger_than_a_message(db: Client) -> None:
     await db.delete_many(["big", "kbig", "zbig"])
 
 
-async def prepare(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes], shards: list[str]):
+async def prepare(cluster: Cluster, db: Client, key: bytes, deciding_key: tuple[str, bytes], shards: list[str]):
     """Imitate a node that dies after it has placed an intent in s3."""
     groups = [(group.id, group.epoch) for group in (await db.map()).groups]
-    step = Step(PREPARE, (key.decode(), 1), key.decode(), home, groups, shards=shards)
+    step = Step(PREPARE, (key.decode(), 1), key.decode(), deciding_key, groups, shards=shards)
     batch = joined(Batch(bytes([TXN_STEP]), [key], [step.encode()]), Batch(bytes([PUT]), [key], [b""]))
     batch.client, batch.numbers, batch.indexes = key.decode(), [1, 1], [0, 1]
     epoch = (await cluster.shard("s3"))["epoch"]
@@ -243,9 +243,9 @@ async def test_a_query_in_a_keyspace_sees_nothing_else(cluster: Cluster, db: Cli
     await db.put("secret", "1", keyspace="other")
     await db.put("k", "1")
     [foreign] = [s.id for s in (await db.map()).shards if s.keyspace == "other"]
-    for home in ("k", "b"):  # in the group of `other`, and in another one
+    for deciding_key in ("k", "b"):  # in the group of `other`, and in another one
         stale = {"key": "secret", "keyspace": "other", "version": None}
-        put = {"op": "put", "key": home, "value": "1"}
+        put = {"op": "put", "key": deciding_key, "value": "1"}
         assert (await cluster.bus.final("txn", reads=[stale], ops=[put])).code == "CONFLICT"
     await prepare(cluster, db, b"zlocked", ("other", b"secret"), [foreign, "s3"])
 

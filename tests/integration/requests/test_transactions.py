@@ -255,7 +255,7 @@ async def test_another_transaction_under_a_used_request_id_is_refused(db: Client
 
 @pytest.mark.parametrize("way", ["history", "watch", "mirror", "count", "sql"])
 async def test_a_read_sees_a_transaction_as_soon_as_it_is_acknowledged(db: Client, way: str) -> None:
-    """The key is not in the home group, so its write is applied after the reply."""
+    """The key is not in the deciding group, so its write is applied after the reply."""
 
     async def write(tx: Transaction) -> None:
         tx.put("a/acknowledged", "new")

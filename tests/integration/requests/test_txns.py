@@ -88,9 +88,9 @@ async def test_an_aborted_transaction_names_the_conflicting_key(db: Client, chan
 async def test_an_abandoned_transaction_is_aborted_and_resolved(db: Client, cluster: Cluster) -> None:
     """Imitate a node that dies after it has placed an intent and before it requests the decision."""
     await db.put("zebra", "before")
-    home, other = (await shards(db, "apple", "zebra")).split(",")
+    decider, other = (await shards(db, "apple", "zebra")).split(",")
     groups = [(group.id, group.epoch) for group in (await db.map()).groups]
-    order = Step(PREPARE, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
+    order = Step(PREPARE, ("left", 1), "run", ("default", b"apple"), groups, shards=[decider, other])
     lock = Batch(bytes([TXN_STEP]), [b"zebra"], [order.encode()])
     intent = joined(lock, Batch(bytes([PUT]), [b"zebra"], [b"never"]))
     intent.client, intent.numbers, intent.indexes = "node", [1, 1], [0, 1]
@@ -107,7 +107,7 @@ async def test_an_abandoned_transaction_is_aborted_and_resolved(db: Client, clus
     [[outcome, participants, took_ms]] = await rows(
         db, f"SELECT outcome, participants, duration_ms FROM txns WHERE txn_id = '{id}'"
     )
-    assert (outcome, participants) == ("aborted", f"{home},{other}")
+    assert (outcome, participants) == ("aborted", f"{decider},{other}")
     assert took_ms > 0
     await db.put("zebra", "after")
     assert await rows(db, "SELECT * FROM locks") == []

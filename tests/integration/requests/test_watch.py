@@ -63,7 +63,7 @@ async def test_a_watch_has_every_kind_of_change_of_its_prefix_and_no_other(kv: C
     await kv.delete("kinds/absent")
     await kv.incr("kinds/n", 5)
     await kv.delete("kinds/a")
-    async with kv.transaction() as tx:  # its home group is the other one
+    async with kv.transaction() as tx:  # its deciding group is the other one
         tx.put("a-home", "1")
         tx.put("zz", "1")
         tx.put("kinds/t", "1")

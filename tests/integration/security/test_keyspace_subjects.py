@@ -133,7 +133,7 @@ def columnar(kind: int, value: bytes | None = None, **fields: Any) -> dict[str, 
 
 async def test_batches_to_a_node_stay_in_the_keyspace(cluster: Cluster) -> None:
     head = {"group": "g1", "epoch": (await cluster.shard())["epoch"]}
-    step = Step(RESOLVE, ("victim", 1), "n1/x", home=("default", b"secret"))
+    step = Step(RESOLVE, ("victim", 1), "n1/x", deciding_key=("default", b"secret"))
     settle, abort = step.encode(), step._replace(kind=ABORTED).encode()
     get = columnar(b.GET)
     forged = {

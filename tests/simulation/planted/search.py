@@ -45,7 +45,7 @@ FIRST = {
     "mark_behind_the_flush": 5,
     "ok_before_it_is_gained": 40,
     "old_records_under_a_new_version": 90,
-    "only_the_home_group_applies": 3,
+    "only_the_deciding_group_applies": 3,
     "page_at_an_earlier_position": 5,
     "place_has_no_ttl": 3,
     "purged_values_are_told": 132,

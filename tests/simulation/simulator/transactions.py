@@ -111,12 +111,12 @@ class Transactions:
             return
         operations = [{"op": "put", **self._key_fields(key), "value": value} for key, value in writes]
         if (doomed := self._cluster.shape.doomed) and self._random.random() < 0.5:
-            # This key may be deleted while it is the home, or held. The others have to stay atomic.
+            # This key may be deleted while it is the deciding key, or locked. The others have to stay atomic.
             key = self._random.choice(KEYS) + b"!"
             operations.append({"op": "put", "keyspace": doomed, "key": key, "value": b"!"})
         yield from self._commit(txn, entries, operations)
         if txn.outcome is Outcome.DONE:
-            # The highest key is the least likely to be in the home group (T1).
+            # The highest key is the least likely to be in the deciding group (T1).
             _, key, value = max([(self.keyspaces[key], key, value) for key, value in dict(writes).items()])
             yield from self._probe(key, entries[key].version or (0, 0), value)
 

@@ -134,7 +134,7 @@ class BatchTwins:
         written = {call.key for call in self.calls if call.is_write}
         for call, one, other in results:
             is_known = "code" not in one and "code" not in other and call.key in written
-            # Only the home group returns versions to a duplicate.
+            # Only the deciding group returns versions to a duplicate.
             is_known = is_known and (one.get("version") is None) == (other.get("version") is None)
             if is_known and [one.get(n) for n in RESULT_FIELDS] != [other.get(n) for n in RESULT_FIELDS]:
                 raise Violation(f"R6: {call} got {one}, and {other} as well")
@@ -506,7 +506,7 @@ class Workload:
         self._think()
 
     def _record_reply(self, call: Call, reply: dict[str, Any]) -> None:
-        """Record a gateway's reply. It has no versions for a transaction's writes outside the home group."""
+        """Record a gateway's reply. It has no versions for a transaction's writes outside the deciding group."""
         version, found = reply.get("version"), reply["found"]
         call.outcome, call.version, call.read = (Outcome.DONE, version and tuple(version), reply.get("value"))
         is_known = version is not None or not call.is_atomic

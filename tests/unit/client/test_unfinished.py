@@ -193,14 +193,14 @@ def test_an_atomic_batch_of_unknown_outcome_is_aborted_before_the_next_write() -
     assert batch_of(asked).kinds == bytes([b.ABORT])
 
 
-def test_a_transaction_cancelled_before_the_first_map_is_aborted_at_its_home() -> None:
+def test_a_transaction_cancelled_before_the_first_map_is_aborted_at_its_deciding_key() -> None:
     client, keys = Client(a_map(a_shard(), keyspace=Keyspace("hash"))), [b"a", b"b", b"c", b"d"]
-    session, home = client.session, min(keys, key=Keyspace("hash").token_of)
-    assert home != min(keys)
+    session, deciding_key = client.session, min(keys, key=Keyspace("hash").token_of)
+    assert deciding_key != min(keys)
     known, session.map = session.map, None
     operations = [{"op": "put", "key": key, "value": b"old"} for key in keys]
     session.cancel_call(session.call("txn", {"ops": operations}, "txn", 0))
     sent(client)
     session.map = known
     (abort,) = put(client, b"new", b"a")
-    assert (batch_of(abort).kinds, batch_of(abort).keys) == (bytes([b.ABORT]), [home])
+    assert (batch_of(abort).kinds, batch_of(abort).keys) == (bytes([b.ABORT]), [deciding_key])

@@ -51,7 +51,7 @@ class Group:
 
 @pytest.mark.parametrize("pieces", [(b"m", b"no"), (b"mn", b"o"), (b"m", b"o")])
 def test_a_repeated_resolve_resolves_nothing_more(pieces: tuple[bytes, bytes]) -> None:
-    """If the repeat reported that no intent is left, the home group would forget the decision too early."""
+    """If the repeat reported that no intent is left, the deciding group would forget the decision too early."""
     group = Group()
     for number, keys in enumerate(pieces, 1):
         held = puts([bytes([key]) for key in keys])

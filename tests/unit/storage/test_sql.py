@@ -420,7 +420,7 @@ def test_an_invalid_piece_fails_the_query(state: State, piece: Any) -> None:
         "FROM summary((FROM kv))",
         "FROM enable_logging()",
         # Functions.
-        "SELECT getenv('HOME')",
+        "SELECT getenv('DECIDER')",
         "SELECT current_setting('temp_directory')",
         "SELECT getvariable('x')",
         "SELECT sleep_ms(1)",

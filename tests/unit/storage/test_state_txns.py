@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Flush
 
-HOME, SHOP = PREFIX + b"a", shown_client("shop")
+DECIDER, SHOP = PREFIX + b"a", shown_client("shop")
 STEP = Step("", ("shop", 7), "run", ("default", b"a"), shards=["s1", "s2"], took_ms=12)
 
 
@@ -48,14 +48,14 @@ def numbered(number: int, *parts: Batch) -> Batch:
 
 def decisions(writer: Writer) -> Flush:
     """Cover four transactions: local, over two groups, refused by this group, and refused by another."""
-    decide, refused = one(b.DECIDE, HOME), STEP._replace(kind=ABORTED, refused=PREFIX + b"z")
-    decided = one(b.TXN_STEP, HOME, STEP._replace(kind=COMMITTED).encode())
+    decide, refused = one(b.DECIDE, DECIDER), STEP._replace(kind=ABORTED, refused=PREFIX + b"z")
+    decided = one(b.TXN_STEP, DECIDER, STEP._replace(kind=COMMITTED).encode())
     done, undone = bytes([b.MISSING]), bytes([b.UNDONE])
     return writer.flush(
         (numbered(1, decide, puts(tokens(b"a"))), done + bytes([b.CREATED])),
         (numbered(2, decide, decided, puts(tokens(b"b"))), done + done + bytes([b.CREATED])),
         (numbered(3, decide, decided, puts(tokens(b"b", b"c"))), undone * 3 + bytes([b.REFUSED])),
-        (numbered(4, decide, one(b.ABORT, HOME, refused.encode())), undone + bytes([b.REFUSED])),
+        (numbered(4, decide, one(b.ABORT, DECIDER, refused.encode())), undone + bytes([b.REFUSED])),
     )
 
 
@@ -112,7 +112,7 @@ def test_decisions_are_deleted_with_old_operations(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("value", [None, b"junk", b"\xa1eorder\x80"])
 def test_an_abort_that_any_client_may_send_breaks_nothing(state: State, value: Any) -> None:
-    batch = numbered(1, one(b.DECIDE, HOME), one(b.ABORT, HOME, value))
+    batch = numbered(1, one(b.DECIDE, DECIDER), one(b.ABORT, DECIDER, value))
     state.do(Writer().flush((batch, bytes([b.UNDONE, b.REFUSED]))))
     assert reported(state) == [[f"{SHOP}:1", "aborted", "s1", 0, None]]
 
@@ -125,7 +125,7 @@ def test_prepared_writes_get_the_request_id_of_their_transaction(state: State) -
     [version] = state.ask(HistoryOf("g1", PREFIX + b"y", None, 9, 1000))
     assert version[-2:] == (SHOP, 7)
     assert state.view("oplog", "txn_id") == [[f"{SHOP}:7"]] * 2
-    assert reported(state) == [], "its home tells it"
+    assert reported(state) == [], "its deciding group tells it"
 
 
 @pytest.mark.parametrize("policy", ["range", "hash"])
@@ -172,11 +172,11 @@ def test_expired_keys_are_invisible_unless_held(state: State) -> None:
         assert found() == [*back, b"long", b"now"], "log time was set back in these ranges"
 
 
-def test_decisions_follow_their_home_key(state: State) -> None:
-    donor, home = Writer(), Ranges(tokens(b"a", b"b"))
-    handed = Handoff(5, "g1", "g2", home, 3)
+def test_decisions_follow_their_deciding_key(state: State) -> None:
+    donor, decider = Writer(), Ranges(tokens(b"a", b"b"))
+    handed = Handoff(5, "g1", "g2", decider, 3)
     state.do(decisions(donor))
-    loss, gain = donor.change(lose=home), Writer("g2", NO_TOKENS).change(gain=home)
+    loss, gain = donor.change(lose=decider), Writer("g2", NO_TOKENS).change(gain=decider)
     state.ask(replace(loss, mark=replace(loss.mark, handed=handed), gives=True))
     state.ask(replace(gain, mark=replace(gain.mark, handed=handed), takes=True))
     assert state.view("txns", "group_id") == [["g2"]] * len(TOLD)
