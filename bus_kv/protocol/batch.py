@@ -153,12 +153,12 @@ class Batch:
         return bool(self.kinds.translate(None, _NO_COMMANDS))
 
     @property
-    def is_bundle(self) -> bool:
+    def is_multi_txn(self) -> bool:
         """Whether the batch holds several transactions. Each starts with its DECIDE and is atomic by itself."""
         return self.atomic and self.kinds.count(DECIDE) > 1
 
     def transactions(self) -> list[range]:
-        """Return the index range of each transaction in a bundle."""
+        """Return the index range of each transaction in a multi-transaction batch."""
         firsts = [i for i, kind in enumerate(self.kinds) if kind == DECIDE]
         return [*map(range, firsts, [*firsts[1:], len(self)])]
 
@@ -410,7 +410,7 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
     if names != () and (type(names) is not list or len(names) != count or {*map(type, names)} != {str}):
         raise MalformedRequest("keyspaces do not match keys")
     if kinds.count(DECIDE) > 1 and not (batch.atomic and kinds[0] == DECIDE and may_share(kinds)):
-        raise MalformedRequest("bundled transactions may only check and write")
+        raise MalformedRequest("transactions that share a batch may only check and write")
     check_keys(batch.keys)
     _check_values(batch, kinds, sizes.value)
     _check_identity(batch, count)
@@ -427,7 +427,7 @@ def check_outside_transactions(batch: Batch) -> None:
 
 
 def may_share(kinds: bytes) -> bool:
-    """Return whether a transaction with these kinds of operation may join a bundle."""
+    """Return whether a transaction with these kinds of operation may share a batch with others."""
     return not (GET in kinds or TXN_STEP in kinds or ABORT in kinds)
 
 

@@ -1,7 +1,7 @@
 """Atomic requests whose keys are all in one group.
 
 The group evaluates such a request as one batch. Transactions that start in the same turn share a batch, called a
-bundle. A request that spans groups or exceeds one batch is coordinated by a node instead: see
+multi-transaction batch. A request that spans groups or exceeds one batch is coordinated by a node instead: see
 nodes/gateway/DESIGN.md, "Transactions".
 """
 

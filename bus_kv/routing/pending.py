@@ -427,7 +427,7 @@ class PendingBatch(Retried):
     @property
     def resends_unanswered(self) -> bool:
         """Whether operations that a reply marks UNANSWERED are sent again."""
-        return not self.is_one_request or self.batch.is_bundle
+        return not self.is_one_request or self.batch.is_multi_txn
 
     @property
     def keyspaces(self) -> Sequence[str]:
@@ -497,7 +497,7 @@ class PendingBatch(Retried):
     def halves(self) -> list[PendingBatch]:
         """Return two batches with these operations, or none if they cannot be divided."""
         batch, count = self.batch, len(self.batch)
-        if count < 2 or (batch.atomic and not batch.is_bundle):
+        if count < 2 or (batch.atomic and not batch.is_multi_txn):
             return []
         middle = batch.transactions()[-1].start if batch.atomic else count // 2
         halves = [self.select(range(middle)), self.select(range(middle, count))]
@@ -509,14 +509,14 @@ class PendingBatch(Retried):
         """Fill in the default level and return (group, piece) pairs. The group is None if no single one owns a piece.
 
         Operations that are likely to be refused get their own piece, so that they delay nothing else. These are each
-        transaction of a bundle, and the keys of a shard that is being created, deleted or moved.
+        transaction of a multi-transaction batch, and the keys of a shard that is being created, deleted or moved.
         """
         batch = self.batch
         if self.only_group:
             return [(self.only_group, self)]
         if self.query is not None:
             return [(self.query.route(map), self)]
-        if batch.is_bundle:
+        if batch.is_multi_txn:
             return [self.select(txn).split_by_group(map)[0] for txn in batch.transactions()]
         if not batch.consistency and self.keyspace in map.keyspaces:
             batch.consistency = map.keyspaces[self.keyspace].consistency

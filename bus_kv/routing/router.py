@@ -114,7 +114,7 @@ class Router:
         return min(deadlines_ns) if self._has_own_deadlines else deadlines_ns[0]
 
     def submit_transaction(self, group: str, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int) -> bool:
-        """Queue a single-group transaction for a bundle. Return False if it must be sent alone."""
+        """Queue a single-group transaction for a multi-transaction batch. Return False if it must be sent alone."""
         lane = self._open_lane(Route(group, TRANSACTIONS, batch.consistency))
         if not lane.waiting.add_transaction(keyspace, batch, handles, deadline_ns):
             return False

@@ -228,7 +228,7 @@ class Requests:
         try:
             if request.query is None and not request.is_checked:
                 _check_batch(request, node.sizes)
-                if request.batch.atomic and not request.batch.is_bundle and request.raw:
+                if request.batch.atomic and not request.batch.is_multi_txn and request.raw:
                     request.deadline_ns += request.batch.extra_time_ns  # as its sender does
             if scope is not None:
                 scope.check_batch(request.batch)

@@ -185,7 +185,7 @@ class Locks:
         if batch.is_read:
             return None  # see `BlockedReads`
         blocked = self.end.blocked(batch)
-        if not blocked or batch.is_bundle or (not batch.atomic and len(blocked) < len(batch)):
+        if not blocked or batch.is_multi_txn or (not batch.atomic and len(blocked) < len(batch)):
             return None  # the evaluator skips only the blocked operations
         has_intents = batch.kinds[1:2] == bytes([b.TXN_STEP])
         return self._conflict(batch, blocked, t.step_of(batch, 1).attempt if has_intents else "")

@@ -176,8 +176,8 @@ class Evaluator:
             self.batch = replace(batch, values=values, ttls_ms={**batch.ttls_ms})
         if head == b.TXN_STEP:
             self._evaluate_step(digests)
-        elif batch.is_bundle:
-            self._evaluate_bundle()
+        elif batch.is_multi_txn:
+            self._evaluate_multi_txn()
         elif head == b.DECIDE and (0 in seen or self._locks.decision_of(batch)):
             self._repeat_decision(digests)
         else:
@@ -185,7 +185,7 @@ class Evaluator:
         for i in seen:
             assert i >= len(batch) or self.logged[i] == b.REPEATED, "R6: a repeat has no effect"
         added = data_bytes_added(self.writes, {key: self.before[key] for key in self.writes})
-        is_partial = batch.is_bundle and b.REPEATED in self.logged
+        is_partial = batch.is_multi_txn and b.REPEATED in self.logged
         replacement = self.batch if is_partial or self.batch is not self._original else None
         return Evaluation(self.writes, bytes(self.logged), added, self._reply(), replacement)
 
@@ -407,7 +407,7 @@ class Evaluator:
             first.evaluate()
         return first._growth(range(len(batch)))
 
-    def _evaluate_bundle(self) -> None:
+    def _evaluate_multi_txn(self) -> None:
         """Evaluate several transactions, each atomically.
 
         A transaction that is a repeat, is blocked or does not fit stays UNANSWERED. The router sends it again alone.

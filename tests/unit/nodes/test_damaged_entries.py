@@ -34,7 +34,7 @@ MIXED = Batch(
 EXPIRED = Batch(bytes([b.EXPIRE]), [b"b"], conditions={0: (1, 8)})
 ERASED = Batch(bytes([b.DELETE_PREFIX, b.DELETE, b.DELETE_PREFIX]), [b"", b"a", b""], [], "client", [10] * 3, [0, 1, 2])
 TOUCHED = Batch(bytes([TOUCH] * 2), [b"b", b"x"], [b"2", None], "client", [11, 12], ttls_ms={0: 5000})
-BUNDLE = Batch(
+MULTI_TXN = Batch(
     bytes([b.DECIDE, b.PUT] * 2), [b"a"] * 4, [b"1"] * 4, "client", [13, 13, 14, 14], [0, 1] * 2, atomic=True
 )
 DECIDED = (
@@ -43,7 +43,7 @@ DECIDED = (
     (EXPIRED, bytes([b.DELETED])),
     (ERASED, bytes([0, b.DELETED, 0])),
     (TOUCHED, bytes([b.REPLACED, b.ABSENT])),
-    (BUNDLE, bytes([b.MISSING, b.CREATED, b.UNDONE, b.REFUSED])),
+    (MULTI_TXN, bytes([b.MISSING, b.CREATED, b.UNDONE, b.REFUSED])),
 )
 ENTRY = LogEntry(
     "g1",

@@ -1,4 +1,4 @@
-"""Transactions in a bundle are applied atomically, exactly once, and independently of each other."""
+"""Transactions in a multi-transaction batch are applied atomically, exactly once, and independently of each other."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def waiting(*transactions: list[dict[str, Any]]) -> Columns:
     return columns
 
 
-def bundle(*transactions: list[dict[str, Any]]) -> Batch:
+def multi_txn(*transactions: list[dict[str, Any]]) -> Batch:
     return waiting(*transactions).batch("quorum")
 
 
 def test_a_refused_transaction_does_not_affect_the_others_on_any_replica() -> None:
     primary, follower = Alone(), Alone()
     refused = [put(A, b"2"), put(M, b"2"), put(Z, b"2", if_absent=True)]
-    reply = primary.do(bundle([put(A, b"1"), put(Z, b"1")], refused, [put(Z, b"3")]))
+    reply = primary.do(multi_txn([put(A, b"1"), put(Z, b"1")], refused, [put(Z, b"3")]))
     assert sorted(reply.failures) == [3, 4, 5, 6]
     assert [version[1] for version in reply.versions() if version] == [1, 2, 3]
     follower.log.entries = [decode_entry(entry.encode()) for entry in primary.log.entries]
@@ -52,19 +52,19 @@ def test_a_refused_transaction_does_not_affect_the_others_on_any_replica() -> No
 
 def test_a_repeat_among_new_transactions_is_done_once() -> None:
     alone, count = Alone(), [{"op": "incr", "key": A}]
-    first = alone.do(bundle(count))
-    assert alone.do(bundle(count, count)).outcomes[:2] == bytes([b.UNANSWERED]) * 2
+    first = alone.do(multi_txn(count))
+    assert alone.do(multi_txn(count, count)).outcomes[:2] == bytes([b.UNANSWERED]) * 2
     alone.commit()
-    assert (alone.get(A), alone.do(bundle(count)).values) == (b"2", first.values)
+    assert (alone.get(A), alone.do(multi_txn(count)).values) == (b"2", first.values)
 
 
-@pytest.mark.parametrize("is_bundle", [False, True])
-def test_values_logged_by_commands_never_exceed_a_message(is_bundle: bool) -> None:
+@pytest.mark.parametrize("is_multi_txn", [False, True])
+def test_values_logged_by_commands_never_exceed_a_message(is_multi_txn: bool) -> None:
     alone = Alone()
     alone.put(A, LARGE)
     touch = [{"op": "touch", "key": A, "ttl_ms": 9999}]
     refused = [put(M, b"", if_version=[1, 1]), put(Z, LARGE)]
-    alone.do(bundle(touch, refused) if is_bundle else bundle(touch + refused))
+    alone.do(multi_txn(touch, refused) if is_multi_txn else multi_txn(touch + refused))
     assert len(alone.log.entries[-1].encode()) < alone.store.sizes.message
 
 
