@@ -43,7 +43,7 @@ class ErrorDetail(TypedDict, total=False):
     cause: int
     """The index of the operation that made an atomic batch fail."""
     cold: list[int]
-    """The operations of an impatient batch that need the disk."""
+    """The operations of a memory-only batch that need the disk."""
     cursor: str
     since: int
     """The end of a gap in a watch, in milliseconds since the Unix epoch."""

@@ -387,8 +387,8 @@ class PendingBatch(Retried):
     """Added to the time limits of each attempt, if the batch is large and belongs to a transaction."""
     may_be_applied: bool = False
     attempts: int = 0
-    is_impatient: bool = False
-    """Whether the next attempt must not wait for the disk: see `Request.is_impatient` (nodes/kv/request.py)."""
+    is_memory_only: bool = False
+    """Whether the next attempt must not wait for the disk: see `Request.is_memory_only` (nodes/kv/request.py)."""
 
     # The latest attempt:
     id: int = 0
@@ -441,7 +441,7 @@ class PendingBatch(Retried):
             head["keyspace"] = self.keyspace
         if not self.to_any_replica:
             head["epoch"] = self.epoch
-        if self.is_impatient:
+        if self.is_memory_only:
             head["impatient"] = True
         if self.query is not None:
             fields, rows_bytes = self.query.to_wire()

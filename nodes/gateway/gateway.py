@@ -175,7 +175,7 @@ class Gateway(Router):
             return False
         batch = gets.batch(route.level or "")
         pending = PendingBatch(gets.keyspaces[0], gets.handles, gets.deadlines_ns, batch, at_one=at_one)
-        pending.to_any_replica, pending.is_impatient = at_one, len(gets.keys) > 1
+        pending.to_any_replica, pending.is_memory_only = at_one, len(gets.keys) > 1
         pending.map, pending.group, pending.epoch = self.map, route.group, replica.log.group.epoch
         self._admit(pending, gets.deadlines_ns[0])
         return True
@@ -325,12 +325,12 @@ class Gateway(Router):
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         pending = super()._take_batch(lane, count)
-        pending.is_impatient = lane.route.kind != TRANSACTIONS
+        pending.is_memory_only = lane.route.kind != TRANSACTIONS
         return pending
 
     def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
-        cold = failure.detail.get("cold") if pending.is_impatient else None
-        pending.is_impatient = False
+        cold = failure.detail.get("cold") if pending.is_memory_only else None
+        pending.is_memory_only = False
         if type(cold) is not list:
             super()._on_failure(pending, failure, now_ns)
             return
@@ -361,7 +361,7 @@ class Gateway(Router):
         else:
             epoch = None if pending.to_any_replica else pending.epoch
             request = Request(pending.batch, b"", epoch, deadline_ns, requests.reply)
-            request.is_impatient, request.is_checked = pending.is_impatient, type(pending.handles[0]) in _PLAIN
+            request.is_memory_only, request.is_checked = pending.is_memory_only, type(pending.handles[0]) in _PLAIN
         request.reply_to = partial(self._on_local_reply, pending, pending.id)
         requests.admit(pending.group, pending.keyspace, request)
 

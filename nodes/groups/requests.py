@@ -183,7 +183,7 @@ class Requests:
             if type(raw) is not bytes:
                 raise MalformedRequest("batch is not a byte string")
             request = Request(b.decode_batch(raw), raw, epoch, deadline_ns, self.reply, reply_to)
-            request.is_impatient = fields.get("impatient") is True
+            request.is_memory_only = fields.get("impatient") is True
             return group, keyspace, request
 
         known = node.map.keyspaces.get(keyspace)
@@ -260,8 +260,8 @@ class Requests:
             request.respond(refusal)
             return
         self.operations += len(request.batch.keys)
-        # An impatient request has the writes of many callers. More of them will come, so it may wait for company.
-        request.may_gather = request.is_impatient and request.batch.consistency == "quorum"
+        # A memory-only request has the writes of many callers. More of them will come, so it may wait for company.
+        request.may_gather = request.is_memory_only and request.batch.consistency == "quorum"
         if replica.submit(request):
             node.replicas.dirty[group] = replica
 

@@ -57,9 +57,9 @@ class Request(Struct):
     """Whether a watch continues from the page. It must not rely on the lease (RL6), and need not show one moment."""
     is_checked: bool = False
     """Whether this node has built the batch from validated requests."""
-    is_impatient: bool = False
+    is_memory_only: bool = False
     """Whether the batch joins independent callers, so that it must not wait for the disk. If it had to, nothing is
-    evaluated: it gets ShardUnavailable, whose detail `cold` lists the operations that need the disk."""
+    evaluated: it gets ShardUnavailable, whose detail `cold` lists the such operations. On the wire: `impatient`."""
 
     may_gather: bool = False
     """Whether these writes at QUORUM come from a gateway's lane, and may wait once for the entry in flight."""

@@ -252,7 +252,7 @@ class Store:
             return
         records, is_hot = self._committed(batch.keys)
         if not is_hot and (cold := self._cold(request, batch, records)):
-            if request.is_impatient:
+            if request.is_memory_only:
                 self._refuse_cold(request, cold)
             else:
                 self._load_records(_Parked(request, on_reply, batch, len(request.raw)), records, cold)
@@ -290,7 +290,7 @@ class Store:
         may_skip = not (is_hot or old) and batch.has_commands and batch.kinds[0] != b.TXN_STEP
         repeats = self._dedup.seen(batch, disk) if may_skip else ()
         cold = [] if is_hot else self._cold(request, batch, records, repeats)
-        if request.is_impatient and (old or cold):
+        if request.is_memory_only and (old or cold):
             self._refuse_cold(request, sorted({*old, *cold}))
             return
         if old:
@@ -581,7 +581,7 @@ class Store:
         return sorted({*cold, *needed} if cold and request is self._resumed else cold)
 
     def _refuse_cold(self, request: Request, cold: list[int]) -> None:
-        """Tell the sender of an impatient batch which operations need the disk."""
+        """Tell the sender of a memory-only batch which operations need the disk."""
         request.counted_as = None  # no caller sees this refusal: its operations come again at once
         text = f"group {self.group} has to read its disk for some operations; send them separately"
         request.respond(ShardUnavailable(text, cold=cold))
@@ -610,7 +610,7 @@ class Store:
                 request.unpurged = dict.fromkeys(query.versions, False) | dict.fromkeys(kept, True)
             self._resume(parked, kept.reason if isinstance(kept, Failed) else None)
 
-        if request.is_impatient:
+        if request.is_memory_only:
             self._refuse_cold(request, [*doubtful])
         elif self._try_park(parked):
             self.flusher.barrier(lambda: self.query_disk(query, on_kept))

@@ -16,23 +16,25 @@ from nodes.kv.request import Request
 from tests.simulation.stage import Move
 
 
-def submit(move: Move, numbers: list[int], is_impatient: bool = False) -> tuple[Any, Any]:
+def submit(move: Move, numbers: list[int], is_memory_only: bool = False) -> tuple[Any, Any]:
     """Send a put from each of two clients to the primary of g1. Return its node and the reply."""
     group, replies = move.cluster.map().groups["g1"], list[Any]()
     node: Any = next(process.machine for process in move.cluster.nodes if process.name == group.primary)
     batch = Batch(bytes([PUT] * 2), [b"a", b"b"], [b"1", b"2"], numbers=numbers, clients=["shop", "bank"])
-    request = Request(batch, b"", group.epoch, 2**62, node.requests.reply, replies.append, is_impatient=is_impatient)
+    request = Request(
+        batch, b"", group.epoch, 2**62, node.requests.reply, replies.append, is_memory_only=is_memory_only
+    )
     node.requests.admit("g1", "default", request)
     move.until(lambda: bool(replies), "the reply")
     return node, replies[0]
 
 
-def test_the_refusal_of_an_impatient_batch_counts_as_no_failure() -> None:
+def test_the_refusal_of_a_memory_only_batch_counts_as_no_failure() -> None:
     move = Move(dedup_runs_max=0)
     move.connect()
     _, first = submit(move, [5, 5])
     move.rest(3000)  # for a flush
-    node, refusal = submit(move, [6, 5], is_impatient=True)
+    node, refusal = submit(move, [6, 5], is_memory_only=True)
     assert isinstance(refusal, ShardUnavailable)
     assert refusal.detail["cold"] == [1]
     assert {outcome for _, _, outcome in node.operations} == {OK}

@@ -163,7 +163,7 @@ class Caller(Gateway):
         super().__init__()
         self.replies: dict[str, dict[str, Any]] = {}
         self.batches: list[tuple[int, Batch, bool]] = []
-        """Correlation, batch, and whether it is impatient."""
+        """Correlation, batch, and whether it is memory-only."""
 
     def send(self, verb: str, scope: str = "", **bodies: bytes) -> None:
         self.node.step(Calls(verb, scope, [name.encode() for name in bodies], [*bodies.values()]), self.now_ns)

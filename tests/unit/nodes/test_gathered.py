@@ -66,10 +66,10 @@ class Primary(Alone):
         self.log.start, self.log.epoch = (mark.epoch, mark.last), mark.epoch + 1
         self.queries: list[Any] = []
 
-    def send(self, batch: Batch, is_impatient: bool = False) -> Any:
+    def send(self, batch: Batch, is_memory_only: bool = False) -> Any:
         replies: list[Any] = []
         b.check_batch(batch, self.store.sizes)
-        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append), is_impatient=is_impatient)
+        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append), is_memory_only=is_memory_only)
         self.store.execute(request, lambda reply, _: replies.append(reply))
         self.work()
         (reply,) = replies
@@ -241,7 +241,7 @@ def test_clients_beyond_the_limit_of_memory_are_found_on_disk(
     assert_repeats(crowded, first)
 
 
-def test_an_impatient_batch_names_the_operations_that_need_the_disk(primary: Primary) -> None:
+def test_a_memory_only_batch_names_the_operations_that_need_the_disk(primary: Primary) -> None:
     primary.send(column(("shop", 1, PUT, b"cold", b"1"), ("bank", 1, PUT, b"warm", b"1")))
     primary.flush()
     restarted = Primary(primary.state)
@@ -250,11 +250,11 @@ def test_an_impatient_batch_names_the_operations_that_need_the_disk(primary: Pri
     restarted.queries.clear()
     writes = column(("bank", 1, PUT, b"warm", b"1"), ("bank", 2, PUT, b"warm", b"2"), ("shop", 2, PUT, b"cold", b"2"))
     for batch, cold in ((gets, [1]), (writes, [0])):
-        refusal = restarted.send(batch, is_impatient=True)
+        refusal = restarted.send(batch, is_memory_only=True)
         assert isinstance(refusal, ShardUnavailable)
         assert refusal.detail == {"cold": cold}
     assert not restarted.log.entries
-    assert results(restarted.send(writes.select([1]), is_impatient=True)) == [(b.REPLACED, (2, 4), None)]
+    assert results(restarted.send(writes.select([1]), is_memory_only=True)) == [(b.REPLACED, (2, 4), None)]
     assert not restarted.queries
 
 
