@@ -16,7 +16,7 @@ from struct import unpack
 from typing import Any, Protocol
 
 from bus_kv.core.counters import Dropped, Durations, Endpoint
-from bus_kv.core.disk import DiskQuery, Failed, Mark, Result
+from bus_kv.core.disk import DiskQuery, Failed, Result, Watermark
 from bus_kv.core.loads import Loads
 from bus_kv.core.machine import Effect, Publish, Received, Warn
 from bus_kv.core.node_calls import NodeCalls
@@ -123,7 +123,7 @@ class Context:
         """`Weights` sets these three fields of the heartbeat."""
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas(Budget.of(knobs), self.peers)
-        self.parts: dict[str, Mark] = {}
+        self.parts: dict[str, Watermark] = {}
         """The parts of handoffs on this node's disk, by name."""
         self.dropped = Dropped()
         self.endpoints: defaultdict[str, Endpoint] = defaultdict(Endpoint)

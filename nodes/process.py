@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import bus_kv
-from bus_kv.core.disk import Clients, Mark, ReplicaRow
+from bus_kv.core.disk import Clients, ReplicaRow, Watermark
 from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt, Span
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
@@ -183,7 +183,7 @@ class NodeProcess:
             )
 
     def _restore(self) -> None:
-        """Replay each log from the state's mark. This finishes before the node sends any message."""
+        """Replay each log from the state's watermark. This finishes before the node sends any message."""
         try:
             groups = {row.group for row in self._log.replicas()}
             _check_forgotten(self._log, groups, self._state.marks())
@@ -194,12 +194,12 @@ class NodeProcess:
             if (document := self._log.map()) is not None:
                 self._machine.restore_map(document)
             for row in self._log.replicas():
-                self._restore_replica(row, marks.get(row.group, Mark()), clients.get(row.group, ()))
+                self._restore_replica(row, marks.get(row.group, Watermark()), clients.get(row.group, ()))
                 _check_parts(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(f"the log {self._log.path} is damaged ({error}); {START_EMPTY}") from None
 
-    def _restore_replica(self, row: ReplicaRow, mark: Mark, clients: Clients) -> None:
+    def _restore_replica(self, row: ReplicaRow, mark: Watermark, clients: Clients) -> None:
         _check_end(self._log, row, mark)
         _check_start(self._log, row.group, mark)
         replica = self._machine.membership.restore(row, Recovered(mark, clients))
@@ -294,7 +294,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
     if options.rebuild:
         for row in node_log.replicas():
             # Check first: the old state may be intact, and the only copy of the data.
-            _check_start(node_log, row.group, Mark(), row.base_seq)
+            _check_start(node_log, row.group, Watermark(), row.base_seq)
             _check_parts(node_log, row.group, {})
         aside = set_aside(options.data)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
@@ -302,12 +302,12 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
     return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, node_log.stored_format())
 
 
-def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:
-    """Return whether the log can bring a state with these marks up to date."""
+def _can_replay(node_log: NodeLog, marks: dict[str, Watermark]) -> bool:
+    """Return whether the log can bring a state with these watermarks up to date."""
     if node_log.amnesia.keys() - {row.group for row in node_log.replicas()}:
         return False  # only the state's WAL may still have that group
     for row in node_log.replicas():
-        mark, end = marks.get(row.group, Mark()), node_log.end(row.group)
+        mark, end = marks.get(row.group, Watermark()), node_log.end(row.group)
         last = mark.last
         if last and not row.owns(mark):
             return False
@@ -326,7 +326,7 @@ def _start_of(node_log: NodeLog, group: str, last: int) -> int:
     return last if entry is None else decode_entry(entry.body).previous[1]
 
 
-def _check_start(node_log: NodeLog, group: str, mark: Mark, base_seq: int = 0) -> None:
+def _check_start(node_log: NodeLog, group: str, mark: Watermark, base_seq: int = 0) -> None:
     """Raise DiskError if there is a gap between the state and the log."""
     start = max(_start_of(node_log, group, mark.last), base_seq)
     if start != mark.last:
@@ -338,7 +338,7 @@ def _check_start(node_log: NodeLog, group: str, mark: Mark, base_seq: int = 0) -
         )
 
 
-def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Mark) -> None:
+def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Watermark) -> None:
     """Raise DiskError if the log ends before the state. Trimming always keeps the newest entry."""
     group, end = row.group, node_log.end(row.group)
     # A snapshot empties the log before the state, so a crash may leave an old state with an empty log.
@@ -350,15 +350,15 @@ def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Mark) -> None:
         )
 
 
-def _check_forgotten(node_log: NodeLog, groups: set[str], marks: dict[str, Mark]) -> None:
+def _check_forgotten(node_log: NodeLog, groups: set[str], marks: dict[str, Watermark]) -> None:
     """Raise DiskError if the log has forgotten a whole group of the state. It would otherwise pass for deleted."""
-    if lost := [id for id in node_log.amnesia if id not in groups and marks.get(id, Mark()).last]:
+    if lost := [id for id in node_log.amnesia if id not in groups and marks.get(id, Watermark()).last]:
         raise DiskError(f"the log {node_log.path} is damaged (it has lost group {lost[0]}); {START_EMPTY}")
 
 
-def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Mark]) -> None:
+def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Watermark]) -> None:
     """Raise DiskError if the log gains a part that the state lacks. The rows of a moved shard are never in the log."""
-    if lacks_part(node_log.entries(group, after=marks.get(group, Mark()).last), marks):
+    if lacks_part(node_log.entries(group, after=marks.get(group, Watermark()).last), marks):
         raise DiskError(
             f"group {group} has taken over shards whose data is not in its log {node_log.path}; "
             f"restore the matching {STATE_NAME}, or {START_EMPTY}"

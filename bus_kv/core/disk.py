@@ -116,8 +116,8 @@ class ReplicaRow:
     base_seq: int = 0
     """After a snapshot: the seq up to which the state replaces the log. The log may be empty."""
 
-    def owns(self, mark: Mark) -> bool:
-        """Return whether a mark belongs to this replica, and not to a deleted group with the same id."""
+    def owns(self, mark: Watermark) -> bool:
+        """Return whether a watermark belongs to this replica, and not to a deleted group with the same id."""
         return bool(mark.created == self.record.get("created", 0))
 
 
@@ -213,10 +213,10 @@ class Forgotten(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class Watermark:
     """The last log entry that a group's state contains, and a summary of the group at that entry.
 
-    The field names are part of the formats on disk and on the wire.
+    The field names are part of the formats on disk and on the wire, where a watermark is called `mark` for short.
     """
 
     epoch: int = 0
@@ -243,15 +243,15 @@ class Mark:
     origins: tuple[Origin, ...] = ()
     """Ascending. They cover `ranges`, and the ranges of a handoff that the last change of ranges gave away."""
     whole_seq: int = 0
-    """A state from a snapshot may lack rows until its mark reaches this seq. 0 if the state is complete."""
+    """A state from a snapshot may lack rows until its watermark reaches this seq. 0 if the state is complete."""
     purged: tuple[int, int] = (0, 0)
     """The version of the newest purge, in this log or in one from which it has gained a part."""
     refreshed: tuple[int, int] = (0, 0)
     """Likewise, the end of the newest entry with a refresh."""
 
 
-def mark_of(fields: Mapping[str, Any]) -> Mark:
-    """Build a mark from decoded fields, in which tuples have become lists. A newer release's fields are dropped."""
+def watermark_of(fields: Mapping[str, Any]) -> Watermark:
+    """Build a watermark from decoded fields, whose tuples have become lists. A newer release's fields are dropped."""
     number, donor, recipient, bounds, epoch = fields["handed"]
     typed = {
         "lineage": tuple(map(tuple, fields["lineage"])),
@@ -263,8 +263,8 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
         "purged": tuple(fields.get("purged", (0, 0))),
         "refreshed": tuple(fields.get("refreshed", (0, 0))),
     }
-    known = {name: fields[name] for name in fields if name in Mark.__dataclass_fields__}
-    return Mark(**{**known, **typed})
+    known = {name: fields[name] for name in fields if name in Watermark.__dataclass_fields__}
+    return Watermark(**{**known, **typed})
 
 
 class ShardBounds(NamedTuple):
@@ -281,17 +281,17 @@ Clients: TypeAlias = Sequence[tuple[str, int]]
 
 
 class Flushed(NamedTuple):
-    mark: Mark
+    mark: Watermark
     """As stored: the state may have corrected its keys and bytes."""
-    part: Mark | None = None
-    """The mark of the part that the flush gives."""
+    part: Watermark | None = None
+    """The watermark of the part that the flush gives."""
     clients: Clients = ()
     """Those of the part that the flush takes."""
 
 
 @dataclass(slots=True)
 class Flush(DiskQuery[Flushed]):
-    """Write a group's committed operations and its new mark in one transaction. It is retried until it succeeds.
+    """Write a group's committed operations and its new watermark in one transaction. It is retried until it succeeds.
 
     A range that is gained without a handoff starts empty.
     """
@@ -300,29 +300,29 @@ class Flush(DiskQuery[Flushed]):
     records: dict[bytes, Record | None]
     """The newest record of each written key. None for a deleted key."""
     batches: list[LoggedBatch]
-    mark: Mark
+    mark: Watermark
     rolled_back: list[LoggedBatch] = field(default_factory=list)
     """Batches that were truncated from some replica's log. Versions that the oplog already has are skipped."""
     lost: Ranges = NO_TOKENS
     """The tokens that the last entry removed from the group. Their records and history become invisible, and the
-    state subtracts their keys and bytes from the mark."""
+    state subtracts their keys and bytes from the watermark."""
     gives: bool = False
     """The lost rows and all request ids of the group become the part `mark.handed.part`.
 
-    The part's mark is `mark` with the ranges, keys and bytes of the handoff, and without holds. `SnapshotRead`,
+    The part's watermark is `mark` with the ranges, keys and bytes of the handoff, and without holds. `SnapshotRead`,
     `Load` and `Drop` accept the name of a part as `group`.
     """
     takes: bool = False
     """The group absorbs the records, history and request ids of the part `mark.handed.part`, and the state adds its
-    keys and bytes to the mark."""
+    keys and bytes to the watermark."""
     is_urgent: bool = False
     """A handoff waits for this flush, so checkpoints and retention are postponed."""
     recount: bool = False
-    """The state recounts the keys and bytes of the mark."""
+    """The state recounts the keys and bytes of the watermark."""
     size: int = 0
     """The size of the flushed entries in the log, in bytes."""
     imports: list[Import] = field(default_factory=list)
-    """They precede the batches, and create the keys that are absent. The state adds those to the mark's totals."""
+    """They precede the batches, and create the keys that are absent. The state adds those to the watermark's totals."""
 
 
 class Unread(Struct, frozen=True, gc=False):
@@ -548,7 +548,7 @@ class Export(DiskQuery[ExportChunk]):
     until: tuple[int, int]
     bytes_max: int
     purged: tuple[int, int] = (0, 0)
-    """`Mark.purged` of the last flush. Rows that were read ahead under another one are read again."""
+    """`Watermark.purged` of the last flush. Rows that were read ahead under another one are read again."""
     omitted: Sequence[bytes] = ()
     """The user's keys with a purge that is not flushed."""
 
@@ -573,14 +573,14 @@ class SaveRecords(DiskQuery[list[str]]):
 class Load(DiskQuery[None]):
     """Write a chunk of a snapshot.
 
-    A load without a table clears the group and begins the snapshot. A load with a mark completes it and makes it
+    A load without a table clears the group and begins the snapshot. A load with a watermark completes it and makes it
     visible.
     """
 
     group: str
     table: str
     chunk: bytes
-    mark: Mark | None = None
+    mark: Watermark | None = None
     ranges: Ranges = NO_TOKENS
     """In the first load: the tokens that the chunks may contain."""
     later: Sequence[bytes] = ()

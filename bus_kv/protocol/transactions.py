@@ -1,4 +1,4 @@
-"""The encoding of cross-group transactions in logs and marks (nodes/gateway/DESIGN.md, "Transactions")."""
+"""The encoding of cross-group transactions in logs and watermarks (nodes/gateway/DESIGN.md, "Transactions")."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ class Intent(NamedTuple):
 
 
 class OpenTransactions(NamedTuple):
-    """The intents and unresolved decisions of a group, as stored in `Mark.held`."""
+    """The intents and unresolved decisions of a group, as stored in `Watermark.held`."""
 
     intents: list[Intent] = []  # noqa: RUF012  # never changed
     decisions: list[Step] = []  # noqa: RUF012  # never changed
@@ -175,7 +175,7 @@ _INTENTS, _DECISIONS = b"\xa2" + encode_cbor("holds"), encode_cbor("decisions")
 
 
 def read_open_transactions(body: bytes) -> OpenTransactions:
-    """Decode `Mark.held`. Raises MalformedRequest."""
+    """Decode `Watermark.held`. Raises MalformedRequest."""
     if not body:
         return OpenTransactions()
     fields = decode_cbor(body)
@@ -183,7 +183,7 @@ def read_open_transactions(body: bytes) -> OpenTransactions:
 
 
 def without(body: bytes, lost: Ranges) -> bytes:
-    """Return `Mark.held` without the prepared operations on lost tokens."""
+    """Return `Watermark.held` without the prepared operations on lost tokens."""
     stored = read_open_transactions(body)
     intents = []
     for intent in stored.intents:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from bus_kv.core.disk import Drop, EntryRow, Failed, Mark, SaveRecords
+from bus_kv.core.disk import Drop, EntryRow, Failed, SaveRecords, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -242,7 +242,7 @@ class Handoffs(TimedComponent):
             # Until the next append is durable, the log on disk may contain the gain of a removed replica.
             self._node.when_durable(partial(self._drop, name, self._node.parts[name], map))
 
-    def _drop(self, name: str, mark: Mark, map: ShardMap) -> None:
+    def _drop(self, name: str, mark: Watermark, map: ShardMap) -> None:
         if self._node.parts.get(name) is mark and not self._is_needed(mark.handed, map):
             del self._node.parts[name]
             self._node.query_disk(Drop(name))
@@ -343,7 +343,7 @@ def _has_ended(handed: Handoff, map: ShardMap) -> bool:
     return all(shard.number != handed.number for shard in map.changing)
 
 
-def lacks_part(rows: Iterable[EntryRow], marks: Mapping[str, Mark]) -> bool:
-    """Return whether these entries gain a part that is missing from a state with these marks."""
+def lacks_part(rows: Iterable[EntryRow], marks: Mapping[str, Watermark]) -> bool:
+    """Return whether these entries gain a part that is missing from a state with these watermarks."""
     names = filter(None, (part_gained_by(decode_entry(row.body)) for row in rows))
     return any(name not in marks or not marks[name].last for name in names)

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from bus_kv.core.disk import Clients, DiskQuery, Drop, Failed, Load, Mark, ReplicaRow, Result, SaveRecords
+from bus_kv.core.disk import Clients, DiskQuery, Drop, Failed, Load, ReplicaRow, Result, SaveRecords, Watermark
 from bus_kv.core.machine import Note, Publish
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import TraceContext
@@ -102,7 +102,7 @@ class Membership(TimedComponent):
         node.replicas.put(replica)
         return replica
 
-    def replace(self, old: Replica, mark: Mark, clients: Clients, base_seq: int) -> Replica:
+    def replace(self, old: Replica, mark: Watermark, clients: Clients, base_seq: int) -> Replica:
         """Replace a replica with one that has an empty log. `mark` describes its state on disk."""
         old.log.fail_waiting("the replica is being replaced")
         replica = self.new_replica(old.log.group, Recovered(mark, clients))
@@ -144,8 +144,8 @@ class Membership(TimedComponent):
             if self._is_removable(replica):
                 group = replica.log.group = node.map.groups[id]
                 replica.log.promise(group.epoch, group.nonce)
-                # The log is emptied first. It restarts at the mark, so after a crash it still matches the state.
-                self.replace(replica, Mark(), (), replica.store.flusher.mark.last)
+                # The log is emptied first. It restarts at the watermark, so after a crash it still matches the state.
+                self.replace(replica, Watermark(), (), replica.store.flusher.mark.last)
                 node.when_durable(partial(node.query_disk, Load(id, "", b"")))
 
     # ---- deletion: the group was deleted, or recovered without this replica ----

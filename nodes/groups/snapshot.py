@@ -1,11 +1,11 @@
 """Copies a primary's state to a learner when no log reaches back far enough.
 
-The snapshot is the primary's state up to the mark that it had at the first request. Flushes continue while the chunks
-are read. The chunks omit later writes, which follow in the log. The learner writes the mark last, so a learner that
-dies during the transfer starts again from nothing. It asks for the next chunk while it still writes earlier ones.
+The snapshot is the primary's state up to the watermark at the first request. Flushes continue while the chunks
+are read. The chunks omit later writes, which follow in the log. The learner writes the watermark last, so a learner
+that dies during the transfer starts again from nothing. It asks for the next chunk while it still writes earlier ones.
 
-Parts that the group has given and the primary still has are copied in the same way, before the mark. If the group gives
-or takes a part while its own chunks are read, the transfer restarts.
+Parts that the group has given and the primary still has are copied in the same way, before the watermark. If the group
+gives or takes a part while its own chunks are read, the transfer restarts.
 
 Only a learner discards its log, because a member may have acknowledged the entries. A member that needs a snapshot
 reports that in its heartbeat, leaves the configuration and returns as a learner (R8).
@@ -23,11 +23,11 @@ from zlib import crc32
 
 from msgspec import structs
 
-from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, Mark, SnapshotRead, StateChunk, mark_of
+from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, SnapshotRead, StateChunk, Watermark, watermark_of
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.base import Refused, Reply, bind
 from bus_kv.protocol.messages.replication import Trimmed
-from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, WireMark
+from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, WireWatermark
 from bus_kv.protocol.ranges import is_part
 from bus_kv.protocol.shard_map import Member
 from nodes.context import Context, TimedComponent
@@ -35,7 +35,7 @@ from nodes.memory import Budget
 from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
-Replace = Callable[[Replica, Mark, Clients, int], Replica]
+Replace = Callable[[Replica, Watermark, Clients, int], Replica]
 """`Membership.replace`."""
 
 CHUNKS_AT_ONCE = 8
@@ -52,7 +52,7 @@ class _Transfer:
     """The promised epoch and its nonce. A new epoch restarts the transfer."""
     whole_seq: int = 0
     """Highest seq that the source had applied when it read a chunk. Up to here the snapshot may have holes."""
-    mark: Mark | None = None
+    mark: Watermark | None = None
     part: str = ""
     """The part being copied; empty for the group itself."""
     next_parts: list[str] = field(default_factory=list)
@@ -135,7 +135,12 @@ class Snapshots(TimedComponent):
         node.query_disk(query, lambda read: self._send_chunk(replica, part, mark, reply, read))
 
     def _send_chunk(
-        self, replica: Replica, part: str, mark: Mark, reply: Reply[SnapshotChunk | Trimmed], read: StateChunk | Failed
+        self,
+        replica: Replica,
+        part: str,
+        mark: Watermark,
+        reply: Reply[SnapshotChunk | Trimmed],
+        read: StateChunk | Failed,
     ) -> None:
         parts = self._node.parts
         if part and part not in parts:
@@ -150,7 +155,7 @@ class Snapshots(TimedComponent):
         if not part:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
         given = [name for name in parts if parts[name].handed.donor == replica.id]
-        reply(SnapshotChunk(WireMark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
+        reply(SnapshotChunk(WireWatermark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
 
     # ---- the learner writes it ----
 
@@ -170,11 +175,11 @@ class Snapshots(TimedComponent):
         if isinstance(reply, Trimmed):  # the part's gain is committed, so snapshots of the recipient contain its rows
             self._queue(transfer, Drop(transfer.part), self._next_part)
             return
-        self._on_chunk(transfer, mark_of(structs.asdict(reply.mark)), reply)
+        self._on_chunk(transfer, watermark_of(structs.asdict(reply.mark)), reply)
 
-    def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: SnapshotChunk) -> None:
+    def _on_chunk(self, transfer: _Transfer, mark: Watermark, reply: SnapshotChunk) -> None:
         name = transfer.part or transfer.replica.id
-        # A Load without a table clears the state, or completes it if it has a mark.
+        # A Load without a table clears the state, or completes it if it has a watermark.
         loads = [Load(name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
         loads += [Load(name, reply.table, reply.chunk)] if mark.last else []
         transfer.cursor = reply.place if mark.last else None
@@ -194,7 +199,7 @@ class Snapshots(TimedComponent):
             # With this base the old state is not ahead of the log after a crash. And a log that ends before its base
             # accepts no entries, so the replica cannot become a member during the transfer.
             base_seq = max(mark.last, log.applied_seq, log.base_seq, 1)
-            transfer.replica = self._replace(transfer.replica, Mark(), (), base_seq)
+            transfer.replica = self._replace(transfer.replica, Watermark(), (), base_seq)
             transfer.replica.copied = _fraction_before(transfer.cursor)
             self._node.when_durable(go_on)
             return
@@ -253,12 +258,12 @@ class Snapshots(TimedComponent):
         pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
         self.timers.start(transfer.replica.id, max(transfer.requested_ns + pause_ns, self._node.now_ns))
 
-    def _on_part_written(self, mark: Mark, transfer: _Transfer) -> None:
+    def _on_part_written(self, mark: Watermark, transfer: _Transfer) -> None:
         self._node.parts[transfer.part] = mark
         self._next_part(transfer)
 
     def _next_part(self, transfer: _Transfer) -> None:
-        """Copy the next missing part. After the last one, write the mark that completes the snapshot."""
+        """Copy the next missing part. After the last one, write the watermark that completes the snapshot."""
         group, transfer.cursor = transfer.replica.id, None
         missing = [name for name in transfer.next_parts if name not in self._node.parts]
         transfer.part, *transfer.next_parts = missing or [""]
@@ -276,7 +281,7 @@ class Snapshots(TimedComponent):
         self._node.query_disk(ClientsOf(transfer.replica.id), lambda clients: self._finish(transfer, clients))
 
     def _finish(self, transfer: _Transfer, clients: Clients | Failed) -> None:
-        """Start a replica on the new state. It fetches the log after the mark."""
+        """Start a replica on the new state. It fetches the log after the watermark."""
         group = transfer.replica.id
         if self._transfers.get(group) is not transfer:
             return
@@ -310,6 +315,6 @@ def _fraction_before(cursor: ChunkCursor | None) -> float:
     return min(max(start + index / count / 2, 0.01), 1.0)
 
 
-def _spans_handoff(first: Mark, later: Mark) -> bool:
+def _spans_handoff(first: Watermark, later: Watermark) -> bool:
     """Return whether chunks could lack rows that the learner must give, or contain rows it has yet to gain."""
     return first.handed != later.handed

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from bus_kv.core.disk import ChangeRow, ChangesRead, Failed, Forgotten, Mark, OplogPage, Origin
+from bus_kv.core.disk import ChangeRow, ChangesRead, Failed, Forgotten, OplogPage, Origin, Watermark
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Version
@@ -191,7 +191,7 @@ def _reply(
 # ---- the past of the ranges ----
 
 
-def _by_origin(read: Read, segments: Iterable[Segment], mark: Mark) -> list[tuple[Segment, Origin]]:
+def _by_origin(read: Read, segments: Iterable[Segment], mark: Watermark) -> list[tuple[Segment, Origin]]:
     """Split the segments so that the watched tokens of each piece have one origin."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     origins = iter(mark.origins)
@@ -203,7 +203,7 @@ def _by_origin(read: Read, segments: Iterable[Segment], mark: Mark) -> list[tupl
     return pieces
 
 
-def checked_points(read: Read, mark: Mark) -> tuple[list[Segment], str]:
+def checked_points(read: Read, mark: Watermark) -> tuple[list[Segment], str]:
     """Return the segments at the points from which their history continues, and why some had to move back or on."""
     ends, segments, reason = _epoch_ends(mark), [], ""
     for (start, end, point), origin in _by_origin(read, read.segments, mark):
@@ -219,14 +219,14 @@ def checked_points(read: Read, mark: Mark) -> tuple[list[Segment], str]:
     return segments, reason
 
 
-def _epoch_ends(mark: Mark) -> dict[int, int]:
+def _epoch_ends(mark: Watermark) -> dict[int, int]:
     """Return, for each epoch in the history of the group's ranges, the seq after its last committed entry."""
     ends = [*[first for _, first in mark.lineage[1:]], mark.last + 1]
     own = {epoch: end for (epoch, _), end in zip(mark.lineage, ends, strict=True)}
     return {past.epoch: past.end for past in mark.inherited} | own
 
 
-def _section_end(flushed: Mark, after: Version) -> Version:
+def _section_end(flushed: Watermark, after: Version) -> Version:
     """Return the position at which a read of the oplog ends. It lies in the first epoch that has later entries."""
     firsts = {past.epoch: past.first for past in flushed.inherited} | dict(flushed.lineage)
     epoch, end = min([(e, end) for e, end in _epoch_ends(flushed).items() if (e, end - 1) > after])
@@ -234,7 +234,7 @@ def _section_end(flushed: Mark, after: Version) -> Version:
     return epoch, min(first + SECTION_SEQS, end - 1)
 
 
-def _missing(read: Read, segments: list[Segment], mark: Mark, forgotten: list[Forgotten]) -> KeyChanges | None:
+def _missing(read: Read, segments: list[Segment], mark: Watermark, forgotten: list[Forgotten]) -> KeyChanges | None:
     """Return `lost_changes` if retention has deleted changes after a segment's point."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     kept, times_ms = [], []

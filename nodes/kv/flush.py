@@ -1,7 +1,7 @@
 """Decides when committed entries are written to the state on disk, and when the log may be trimmed.
 
-A flush writes all entries up to a mark, and the mark itself, in one transaction. After a crash the log is replayed
-from that mark (F1). One flush is in flight at a time; a large backlog is split between entries.
+A flush writes all entries up to a watermark, and the watermark itself, in one transaction. After a crash the log is
+replayed from that watermark (F1). One flush is in flight at a time; a large backlog is split between entries.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Failed, Flush, Flushed, Mark, Trim
+from bus_kv.core.disk import Failed, Flush, Flushed, Trim, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.imports import Import
@@ -35,7 +35,7 @@ RECORDS_PER_TURN = 4000
 """Flushed records freed per turn. This exceeds the writes of a turn and takes less than a millisecond."""
 
 
-_NO_MARK = Mark()
+_NO_MARK = Watermark()
 
 
 class Committed(Struct):
@@ -45,8 +45,8 @@ class Committed(Struct):
     discarded: list[LoggedBatch] = []
     """Batches that the entry reports as rolled back."""
     size: int = 0
-    end: Mark = _NO_MARK
-    """The group's mark after the entry."""
+    end: Watermark = _NO_MARK
+    """The group's watermark after the entry."""
     lost: Ranges = NO_TOKENS
     gives: bool = False
     takes: bool = False
@@ -64,7 +64,7 @@ class Flusher:
     def __init__(
         self,
         group: str,
-        mark: Mark,
+        mark: Watermark,
         table: Table,
         ranges: Ownership,
         knobs: Knobs,
@@ -79,7 +79,7 @@ class Flusher:
         """
         self._on_handed, self._is_urgent = on_handed, False
         self.mark = mark
-        """The mark of the last completed flush."""
+        """The watermark of the last completed flush."""
         self.checkpointed = 0
         """The last seq in a checkpoint of the state."""
         self.bytes = 0
@@ -95,7 +95,7 @@ class Flusher:
         self._due_bytes = min(knobs.flush_bytes, budget.unflushed_bytes // 4)
         self._flush_bytes_max = min(2 * knobs.flush_bytes, (budget.duckdb_mb << 20) // FLUSH_MEMORY_SHARE)
         self.end = mark
-        """The mark of the last committed entry."""
+        """The watermark of the last committed entry."""
         self._since_ns: int | None = None
         """The commit time of the oldest waiting entry."""
         self._busy = False

@@ -44,7 +44,7 @@ class Leaf(Struct, gc=False):
     heads: bytes
     count: int
     data_bytes: int
-    """The size of the keys and values, as in `Mark`."""
+    """The size of the keys and values, as in `Watermark`."""
     extra: int
     """What the records take in DuckDB's indexes beyond the length of their keys, as a further length. A large value has
     an entry of its own, and a zero byte counts twice. So does a byte 1, but it is too rare to be worth the time."""

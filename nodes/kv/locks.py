@@ -37,7 +37,7 @@ class LockTable:
         self._readers: dict[bytes, set[str]] = {}
         """The attempts that lock each key: one writer, or any number of readers."""
         self._encoded: dict[tuple[str, bytes | int], bytes] = {}
-        """Cached encodings of intents and decisions. Most are unchanged from one mark to the next."""
+        """Cached encodings of intents and decisions. Most are unchanged from one watermark to the next."""
         for intent in intents:
             self._lock(intent, decode_batch(intent.batch))
 
@@ -167,7 +167,7 @@ class Locks:
 
     @property
     def encoded(self) -> bytes:
-        """The committed table, encoded for the mark."""
+        """The committed table, encoded for the watermark."""
         if self._encoded is None:
             self._encoded = self.committed.encode()
         return self._encoded

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise
 
-from bus_kv.core.disk import Ended, Inherited, Mark, Origin, clipped_origins
+from bus_kv.core.disk import Ended, Inherited, Origin, Watermark, clipped_origins
 from bus_kv.errors import BusKVError, WrongShard
 from bus_kv.protocol.entry import RANGES, LogEntry
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, RangesChange, checked_change
@@ -26,7 +26,7 @@ STRIDE = 89
 
 
 class Ownership:
-    def __init__(self, mark: Mark) -> None:
+    def __init__(self, mark: Watermark) -> None:
         self.committed, self.committed_version = mark.ranges, mark.ranges_version
         self.handed = mark.handed
         """The last committed handoff."""
@@ -37,10 +37,10 @@ class Ownership:
         self._appended: list[RangesChange] = []
         """Uncommitted changes that this primary has appended."""
         self._unflushed: list[tuple[int, Ranges]] = []
-        """(seq, tokens) of the committed losses and handoffs after the mark."""
+        """(seq, tokens) of the committed losses and handoffs after the watermark."""
         self._appended_imports: list[Ranges] = []
         self._imports: dict[Ranges, int] = {}
-        """The keyspaces of this primary's uncommitted imports, and the last seq of committed ones after the mark."""
+        """The keyspaces of this primary's uncommitted imports, and the last seq of committed, unflushed ones."""
 
     @property
     def end(self) -> Ranges:
@@ -106,7 +106,7 @@ class Ownership:
         self._appended, self._appended_imports = [], []
         self._update()
 
-    def flushed(self, mark: Mark) -> None:
+    def flushed(self, mark: Watermark) -> None:
         if self._unflushed or self._imports:
             self._imports = {keyspace: seq for keyspace, seq in self._imports.items() if seq > mark.last}
             self._unflushed = [(seq, lost) for seq, lost in self._unflushed if seq > mark.last]
@@ -133,13 +133,13 @@ def part_gained_by(entry: LogEntry) -> str:
     return change.handoff.part if change.gain and change.handoff.number else ""
 
 
-def inherited_expirations(part: Mark) -> tuple[Ended, ...]:
+def inherited_expirations(part: Watermark) -> tuple[Ended, ...]:
     """Return the bounds that keep a part's expired records expired, even if the recipient's log time lags."""
     before = [past._replace(ranges=past.ranges & part.ranges) for past in part.set_back]
     return (*[p for p in before if p.ranges], Ended(part.epoch + 1, part.time_ms, part.ranges))
 
 
-def inherited_epochs(part: Mark, known: tuple[Inherited, ...], seq: int) -> tuple[Inherited, ...]:
+def inherited_epochs(part: Watermark, known: tuple[Inherited, ...], seq: int) -> tuple[Inherited, ...]:
     """Return `known` extended by the epochs of a part that is gained at `seq`."""
     ends = [*(first for _, first in part.lineage[1:]), part.last + 1]
     gained = [past._replace(gained_seq=seq) for past in part.inherited]
@@ -153,11 +153,11 @@ def inherited_epochs(part: Mark, known: tuple[Inherited, ...], seq: int) -> tupl
 
 
 def changed_origins(
-    before: Mark, change: RangesChange, part: Mark | None, position: tuple[int, int]
+    before: Watermark, change: RangesChange, part: Watermark | None, position: tuple[int, int]
 ) -> tuple[Origin, ...]:
     """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
     gained = change.gain - before.ranges
-    # The ranges of a part stay until the next change, because the part's mark is a copy of the donor's.
+    # The ranges of a part stay until the next change, because the part's watermark is a copy of the donor's.
     origins = clipped_origins(before.origins, before.ranges if change.handoff.number else before.ranges - change.lose)
     if part is not None:
         left = part.epoch, part.last

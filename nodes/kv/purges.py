@@ -14,7 +14,7 @@ from nodes.kv.table import Known
 class Purges:
     def __init__(self, newest: Version) -> None:
         self.newest = newest
-        """`Mark.purged` at the last applied entry."""
+        """`Watermark.purged` at the last applied entry."""
         self.applied: dict[bytes, Version] = {}
         """The last purge of each key whose earlier writes the disk or the watch buffer may still return."""
         self.reading: list[Version] = []

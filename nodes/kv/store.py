@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Clients, Ended, Failed, Flush, Flushed, KeptVersions, Mark, QueryDisk, Unread
+from bus_kv.core.disk import Clients, Ended, Failed, Flush, Flushed, KeptVersions, QueryDisk, Unread, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import Knobs
@@ -104,10 +104,10 @@ class GroupLog(Protocol):
 class Recovered:
     """The state on disk from which a store starts."""
 
-    mark: Mark = field(default_factory=Mark)
+    mark: Watermark = field(default_factory=Watermark)
     clients: Clients = ()
     """Clients that have requests on disk, each with its highest request number."""
-    parts: dict[str, Mark] = field(default_factory=dict)
+    parts: dict[str, Watermark] = field(default_factory=dict)
     """The node's handoff parts by name. All its stores share this dictionary."""
 
 
@@ -463,7 +463,7 @@ class Store:
         if change is not None:
             self._apply_change(committed, change, entry)
         table, ranges = self.table, self.ranges
-        committed.end = Mark(
+        committed.end = Watermark(
             epoch=entry.epoch,
             last=entry.last,
             time_ms=entry.time_ms,

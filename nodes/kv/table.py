@@ -16,7 +16,7 @@ from itertools import cycle, islice
 from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
-from bus_kv.core.disk import HEAD, NEVER_MS, Ended, Mark, Record, Unread
+from bus_kv.core.disk import HEAD, NEVER_MS, Ended, Record, Unread, Watermark
 from bus_kv.protocol.batch import CREATED, DELETED, REMOVED, Version
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
@@ -52,12 +52,12 @@ expires_at_of = itemgetter(3)
 
 
 class Table:
-    def __init__(self, mark: Mark, cache_bytes_max: int, leaf_keys_max: int) -> None:
+    def __init__(self, mark: Watermark, cache_bytes_max: int, leaf_keys_max: int) -> None:
         self.keys = mark.keys
         self.data_bytes = mark.data_bytes
         """The number of committed keys, and the total size of these keys and their values."""
         self.refreshed = mark.refreshed
-        """`Mark.refreshed` at the last applied entry."""
+        """`Watermark.refreshed` at the last applied entry."""
         self.hot: Writes = {}
         """Oldest first."""
         self.dirty: Writes = {}

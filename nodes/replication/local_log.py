@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import EntryRow, Mark, QueryDisk, ReplicaRow, Truncation
+from bus_kv.core.disk import EntryRow, QueryDisk, ReplicaRow, Truncation, Watermark
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import TraceContext
 from bus_kv.protocol.entry import OPENING, WRITE, LogEntry, LogRecord, decode_entry
@@ -133,7 +133,7 @@ class LocalLog:
         self,
         group: Group,
         own: Member,
-        applied: Mark,
+        applied: Watermark,
         store: StateMachine,
         knobs: Knobs,
         entry_bytes_max: int,

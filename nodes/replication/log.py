@@ -22,7 +22,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from bus_kv.core.disk import EntryRow, Mark, ReplicaRow, Truncation
+from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, NotPrimary, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, Knobs
@@ -59,7 +59,7 @@ class ReplicatedLog(LocalLog):
         self,
         group: Group,
         own: Member,
-        applied: Mark,
+        applied: Watermark,
         store: StateMachine,
         knobs: Knobs,
         entry_bytes_max: int,

@@ -10,7 +10,7 @@ from typing import Any
 
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import Mark
+from bus_kv.core.disk import Watermark
 from bus_kv.protocol.batch import OUTCOME_NAMES, decode_batch, shown_client
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, Ranges
@@ -165,7 +165,7 @@ LOCKS = """
 COMPARED_BOUNDS_MAX = 64
 """Up to this many bounds, the search is unrolled into comparisons. These are faster, but each takes memory."""
 SIZES = f"count(*), coalesce(sum(octet_length(key) - {PREFIX_BYTES} + value_bytes), 0)::BIGINT"
-"""SQL aggregates for `Mark.keys` and `Mark.data_bytes`."""
+"""SQL aggregates for `Watermark.keys` and `Watermark.data_bytes`."""
 
 
 def key_hash(key: str) -> str:
@@ -247,7 +247,7 @@ def between(first: tuple[int, int], last: tuple[int, int], seq: str = "seq") -> 
 
 
 def locks_in(body: bytes) -> list[list[Any]]:
-    """Decode `Mark.held` into the columns of LOCKS, with one row per operation that awaits a decision."""
+    """Decode `Watermark.held` into the columns of LOCKS, with one row per operation that awaits a decision."""
     rows = []
     for step, encoded, time_ms in read_open_transactions(body).intents:
         batch, (client, number) = decode_batch(encoded), step.txn
@@ -256,8 +256,8 @@ def locks_in(body: bytes) -> list[list[Any]]:
     return [[*column] for column in zip(*rows, strict=True)] or [[]] * 5
 
 
-def unexpired(mark: Mark) -> tuple[str, list[Any]]:
-    """Return the condition for records that have not expired at the mark, and its parameters. Locked keys never
+def unexpired(mark: Watermark) -> tuple[str, list[Any]]:
+    """Return the condition for records that have not expired at the watermark, and its parameters. Locked keys never
     expire."""
     expired = [f"expires_at <= {mark.time_ms}"]
     expired += [

@@ -80,7 +80,7 @@ def only_the_deciding_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def intents_lost_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restarted store ignores the intents in its mark."""
+    """A restarted store ignores the intents in its watermark."""
     init = Locks.__init__
     monkeypatch.setattr(Locks, "__init__", lambda self, encoded: init(self, b""))
     monkeypatch.setattr(run, "LIVENESS_NS", 10 * SECOND_NS)  # Otherwise the run takes minutes.

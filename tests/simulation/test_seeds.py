@@ -142,7 +142,7 @@ def freshness_taken_from_the_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def log_cut_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log is trimmed beyond the mark."""
+    """The log is trimmed beyond the watermark."""
 
     def trim(self: Flusher, others_have: int, is_fetched: bool) -> Trim | None:
         return Trim(self._group, self.end.last) if self.end.last > self.mark.last else None
@@ -151,7 +151,7 @@ def log_cut_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A flush stores the previous mark, so its operations are replayed after a crash."""
+    """A flush stores the previous watermark, so its operations are replayed after a crash."""
     take = Flusher._take
 
     def late(self: Flusher) -> Any:

@@ -26,12 +26,12 @@ from bus_kv.core.disk import (
     KeysIn,
     Load,
     Lookup,
-    Mark,
     RequestsOf,
     Result,
     ShardBounds,
     SnapshotRead,
     Sql,
+    Watermark,
 )
 from bus_kv.core.machine import Checkpointed, MaintenanceFailed, RowsWanted
 from bus_kv.knobs import Knobs
@@ -240,7 +240,7 @@ class State:
         requests = "client, first, last, outcomes, epoch, first_seq, time_ms"
         assert len(dict.fromkeys(key for key, *_ in rows)) == len(rows)
         return Contents(
-            self.store.marks().get(group, Mark()),
+            self.store.marks().get(group, Watermark()),
             {key: tuple(record) for key, *record in rows},
             read("oplog", oplog, "epoch, seq"),
             read("requests", requests, "epoch, first_seq, client, first"),
@@ -249,7 +249,7 @@ class State:
 
 @dataclass(slots=True)
 class Contents:
-    mark: Mark = field(default_factory=Mark)
+    mark: Watermark = field(default_factory=Watermark)
     kv: dict[bytes, tuple[Any, ...]] = field(default_factory=dict)
     oplog: list[tuple[Any, ...]] = field(default_factory=list)
     requests: list[tuple[Any, ...]] = field(default_factory=list)
@@ -295,7 +295,7 @@ class Writer:
         self.on_disk.requests += [row for item in logged for row in _requests(item)]
         data_bytes = sum(len(key[PREFIX_BYTES:]) + len(record[0]) for key, record in self.on_disk.kv.items())
         purged = max([self.on_disk.mark.purged, *[version for item in logged for _, version in purges_in(item)]])
-        mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges, purged=purged)
+        mark = Watermark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges, purged=purged)
         self.on_disk.mark = mark
         self._tickets += 1
         return Flush(self.group, written, logged, mark, ticket=self._tickets)
@@ -307,7 +307,7 @@ class Writer:
         on_disk.mark = mark = replace(flush.mark, last=flush.mark.last + 1, ranges=self.ranges)
         on_disk.kv = {key: record for key, record in on_disk.kv.items() if not lose.has(key)}
         on_disk.oplog = [row for row in on_disk.oplog if not lose.has(row[4])]
-        self.flush(time_ms=time_ms)  # the mark counts the remaining keys
+        self.flush(time_ms=time_ms)  # the watermark counts the remaining keys
         return replace(flush, mark=mark, lost=lose)
 
     def _log(self, batch: Batch, i: int, outcome: int, seq: int, time_ms: int) -> None:
@@ -379,7 +379,7 @@ def flush_for_ever(directory: Path, seed: int, checkpoint_wal_bytes: int, parent
     logging.disable()
     state = State(directory, checkpoint_wal_bytes=checkpoint_wal_bytes)
     writer = RandomWriter(seed)
-    while writer.on_disk.mark != state.store.marks().get("g1", Mark()):
+    while writer.on_disk.mark != state.store.marks().get("g1", Watermark()):
         writer.next_flush()
     while True:
         flush = writer.next_flush()
@@ -387,8 +387,8 @@ def flush_for_ever(directory: Path, seed: int, checkpoint_wal_bytes: int, parent
         parent.send(flush.mark.last)
 
 
-def flushed_until(seed: int, mark: Mark) -> Contents:
-    """Return the expected contents at this mark. A flush of only refused operations does not advance the seq."""
+def flushed_until(seed: int, mark: Watermark) -> Contents:
+    """Return the expected contents at this watermark. A flush of only refused operations does not advance the seq."""
     writer = RandomWriter(seed)
     while writer.flushes < mark.time_ms:
         writer.next_flush()
@@ -398,7 +398,7 @@ def flushed_until(seed: int, mark: Mark) -> Contents:
 def transfer(
     source: State,
     target: State,
-    mark: Mark,
+    mark: Watermark,
     between: Callable[[], None] = lambda: None,
     chunk_bytes: int = CHUNK_BYTES,
     name: str = "g1",

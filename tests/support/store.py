@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Flush, Mark
+from bus_kv.core.disk import Flush, Watermark
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
@@ -85,7 +85,7 @@ class OnDisk(Alone):
         self.disk = Group()
         self.disk.rows = {key: (seq, (value, 1, seq, None)) for seq, (key, value) in enumerate(values.items(), 1)}
         data_bytes = sum(len(key) - PREFIX_BYTES + len(value) for key, value in values.items())
-        self.disk.mark = Mark(1, len(values), 0, len(values), data_bytes, ranges=ALL_TOKENS)
+        self.disk.mark = Watermark(1, len(values), 0, len(values), data_bytes, ranges=ALL_TOKENS)
         super().__init__(Knobs(**knobs), Recovered(self.disk.mark))
         self.log.start = (1, len(values))
 

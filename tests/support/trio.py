@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import DiscardedRead, EntryRow, LogPage, Mark, ReplicaRow, Truncation
+from bus_kv.core.disk import DiscardedRead, EntryRow, LogPage, ReplicaRow, Truncation, Watermark
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 SECOND_NS = 1_000_000_000
 LATE_NS = 2**60
-EMPTY = Recovered(Mark(ranges=ALL_TOKENS))
+EMPTY = Recovered(Watermark(ranges=ALL_TOKENS))
 """A group that owns all tokens from the start, so that its log holds only the test's writes."""
 
 

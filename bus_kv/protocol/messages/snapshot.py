@@ -17,8 +17,8 @@ ChunkCursor: TypeAlias = tuple[TableName, Count, Annotated[int, Meta(gt=0, le=2*
 """The start of a chunk: a table, the index and the number of its sections, and the last row before the chunk."""
 
 
-class WireMark(Struct):
-    """A `Mark` (core/disk.py), with the bounds that a field from another node has to keep."""
+class WireWatermark(Struct):
+    """A `Watermark` (core/disk.py), with the bounds that a field from another node has to keep."""
 
     epoch: Count
     last: Count
@@ -40,8 +40,8 @@ class WireMark(Struct):
 
 
 class SnapshotChunk(Message, tag="chunk"):
-    mark: WireMark
-    """The mark of the source's state when the request arrived."""
+    mark: WireWatermark
+    """The watermark of the source's state when the request arrived."""
     table: str
     chunk: bytes
     checksum: Count
@@ -58,7 +58,7 @@ class FetchChunk(FromReplica[SnapshotChunk | Trimmed], tag="snapshot"):
     incarnation: Text
     """The primary's disk."""
     last: Position | None
-    """The position of the first chunk's mark. Later writes are omitted, because they follow in the log."""
+    """The position of the first chunk's watermark. Later writes are omitted, because they follow in the log."""
     part: Text
     """The part to fetch; empty for the group itself."""
     place: ChunkCursor | None

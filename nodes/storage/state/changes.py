@@ -97,7 +97,7 @@ def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, para
         newest = {place: (*version, time_ms) for place, version, time_ms in found}
         for place, (start, end, created, _, _) in enumerate(origins, 1):
             own = {r for r in before if r.created == created and start < r.high and r.low < end}
-            # A record beyond the mark may be that of a later owner, and must not spread to the other tokens.
+            # A record beyond the watermark may be that of a later owner, and must not spread to the other tokens.
             later = {row for row in own if row.version > (mark.epoch, mark.last)}
             known = [row[3:] for row in own - later] + ([newest[place]] if place in newest else [])
             after |= later | ({Forgotten(start, end, created, *max(known))} if known else set())

@@ -31,7 +31,7 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import Mark, mark_of
+from bus_kv.core.disk import Watermark, watermark_of
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import Ranges, is_part
 from bus_kv.protocol.sql import SANDBOX
@@ -41,7 +41,7 @@ from nodes.storage.schema import HISTORY, KV_COLUMNS, SAMPLE_HASH, SCHEMA, quote
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 from nodes.storage.state.wal import DamagedWal, cut_torn_commit
 
-CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
+CanReplay: TypeAlias = Callable[[dict[str, Watermark]], bool]
 
 STORAGE_VERSION = "v2.0.0"
 """DuckDB's file format. Its default follows the installed DuckDB, whose files the previous release may not read."""
@@ -82,17 +82,17 @@ class Invalidated(DiskError):
 
 @dataclass(frozen=True, slots=True)
 class LayoutChange:
-    """The layout after a transaction, and the marks it changed. A removed owner loses its mark."""
+    """The layout after a transaction, and the watermarks it changed. A removed owner loses its watermark."""
 
     layout: Layout
-    marks: dict[str, Mark] = field(default_factory=dict)
+    marks: dict[str, Watermark] = field(default_factory=dict)
 
 
 class StateFile:
-    """Owns the attached file, and a copy of its layout and marks. Methods raise duckdb.Error.
+    """Owns the attached file, and a copy of its layout and watermarks. Methods raise duckdb.Error.
 
-    Any thread may call `cursor` and read the attributes. Only one thread may write, and it changes layout and marks
-    only through `change`. That replaces the copy after the commit, so the copy is never ahead of the file.
+    Any thread may call `cursor` and read the attributes. Only one thread may write, and it changes layout and
+    watermarks only through `change`. That replaces the copy after the commit, so the copy is never ahead of the file.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class StateFile:
     ) -> None:
         """Open or create the file. Raises DiskError.
 
-        `can_replay` returns whether the log continues from given marks. `format` is that of the directory.
+        `can_replay` returns whether the log continues from given watermarks. `format` is that of the directory.
         """
         self.path, self.memory_mb = directory / STATE_NAME, memory_mb
         self._guard = threading.Lock()
@@ -115,8 +115,8 @@ class StateFile:
         there. So a read is valid if the scope is the same object afterwards."""
         self._in_doubt: list[str] = []
         """Owners that the last transaction tried to clear or remove. A failed commit may still be durable."""
-        self.marks: dict[str, Mark] = {}
-        """The durable mark of each owner."""
+        self.marks: dict[str, Watermark] = {}
+        """The durable watermark of each owner."""
         self._dead_from: dict[tuple[int, str], int] = {}
         """The rowid at which the search for dead rows goes on, by space and table."""
         self.reusable_bytes = 0
@@ -250,7 +250,7 @@ class StateFile:
         if change.layout != self.layout:
             db.execute("UPDATE state.layout SET layout = ?", [change.layout.encode()])
 
-    def _publish(self, layout: Layout, marks: dict[str, Mark]) -> None:
+    def _publish(self, layout: Layout, marks: dict[str, Watermark]) -> None:
         if layout != self.layout:
             old, new = self.scopes, {name: layout.scope(name) for name in layout.owners}
             self.scopes = {n: old[n] if old.get(n) == now else now for n, now in new.items()}
@@ -259,7 +259,7 @@ class StateFile:
 
     def clear(self, name: str) -> None:
         """Create an empty owner, or replace an existing one by it."""
-        self.change(lambda _: LayoutChange(self.layout.cleared(name), {name: Mark()}))
+        self.change(lambda _: LayoutChange(self.layout.cleared(name), {name: Watermark()}))
 
     def drop(self, name: str) -> None:
         """Remove an owner. Its rows become dead."""
@@ -347,10 +347,10 @@ class StateFile:
         self._reload()
 
     def _reload(self) -> None:
-        """Read marks and layout from the file. They may be ahead of memory, but never behind. Raises DiskError."""
+        """Read watermarks and layout from the file. They may be ahead of memory, but never behind. Raises DiskError."""
         marks = read_marks(self._instance)
         for group, mark in self.marks.items():
-            if group not in self._in_doubt and marks.get(group, Mark()).last < mark.last:
+            if group not in self._in_doubt and marks.get(group, Watermark()).last < mark.last:
                 raise damaged(self.path, f"group {group} has lost flushed data")
         self._publish(read_layout(self._instance), marks)
         self._count_reusable()
@@ -396,9 +396,9 @@ def _is_converted(db: DuckDBPyConnection) -> bool:
     return "pieces" in tables and "oplog_2" not in tables
 
 
-def read_marks(db: DuckDBPyConnection) -> dict[str, Mark]:
+def read_marks(db: DuckDBPyConnection) -> dict[str, Watermark]:
     rows = db.execute("SELECT name, mark FROM state.marks ORDER BY name").fetchall()
-    return {name: mark_of(cbor2.loads(mark)) for name, mark in rows}
+    return {name: watermark_of(cbor2.loads(mark)) for name, mark in rows}
 
 
 def read_layout(db: DuckDBPyConnection) -> Layout:

@@ -1,4 +1,4 @@
-"""Writes a flush and its mark in one transaction.
+"""Writes a flush and its watermark in one transaction.
 
 Rows reach DuckDB as Arrow tables. Python does as little as possible per row, because the event loop needs the GIL:
 columns are built from whole lists, a piece at a time. Values that are constant or consecutive within a batch are
@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import INLINE_BYTES_MAX, Flush, Load, Mark
+from bus_kv.core.disk import INLINE_BYTES_MAX, Flush, Load, Watermark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor, split_context
@@ -236,8 +236,8 @@ class FlushWriter:
         self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
         return self._change(flush, records_in(scope.segments))
 
-    def _import(self, flush: Flush, scope: Scope, has_repeats: bool) -> Mark:
-        """Write the imports, and return the mark with the keys that they have created."""
+    def _import(self, flush: Flush, scope: Scope, has_repeats: bool) -> Watermark:
+        """Write the imports, and return the watermark with the keys that they have created."""
         mark = flush.mark
         self._store_large(self._sources["imported"].rows, "imported")
         for segment in scope.segments:
@@ -308,7 +308,7 @@ class FlushWriter:
             self._cursor.execute(_LOT.format(head=head, rows=" UNION ALL ".join(sizes), **lot))
 
     def _change(self, flush: Flush, records: str | None) -> LayoutChange:
-        """Return the layout and marks after a flush. Its rows must be written already."""
+        """Return the layout and watermarks after a flush. Its rows must be written already."""
         layout, group, mark, marks = self._file.layout, flush.group, flush.mark, {}
         part = mark.handed.part
         if flush.recount:
@@ -327,7 +327,7 @@ class FlushWriter:
             layout = layout.taken(group, part, (taken.epoch, taken.last))
         return LayoutChange(layout, {group: mark, **marks})
 
-    def _counted(self, mark: Mark, records: str | None, condition: str) -> Mark:
+    def _counted(self, mark: Watermark, records: str | None, condition: str) -> Watermark:
         statement = f"SELECT {SIZES} FROM {records} WHERE {condition}"
         keys, data_bytes = self._cursor.execute(statement).fetchall()[0] if records else (0, 0)
         return replace(mark, keys=keys, data_bytes=data_bytes)
@@ -370,8 +370,8 @@ class FlushWriter:
         sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
         db.execute(_LOT.format(space=segment.space, lot=lot, head=head, rows=sizes))
 
-    def end_load(self, name: str, mark: Mark) -> None:
-        """Complete a snapshot by storing its mark. Raises duckdb.Error."""
+    def end_load(self, name: str, mark: Watermark) -> None:
+        """Complete a snapshot by storing its watermark. Raises duckdb.Error."""
 
         def work(db: DuckDBPyConnection) -> LayoutChange:
             # If log time was set back, older history has future times and would be kept too long.
@@ -392,7 +392,7 @@ def _is_own(segment: StateSegment) -> str:
     return "true" if segment.is_alone else f"{index_among(segment.reach)} % 2 = 1"
 
 
-def _plus(mark: Mark, keys: int, data_bytes: int) -> Mark:
+def _plus(mark: Watermark, keys: int, data_bytes: int) -> Watermark:
     return replace(mark, keys=mark.keys + keys, data_bytes=mark.data_bytes + data_bytes)
 
 

@@ -137,7 +137,7 @@ class Reader:
             case disk.ClientsOf():
                 return query.answer(clients_of(self._cursor, self._holding))
             case disk.SnapshotRead():
-                mark = self.file.marks.get(query.group, disk.Mark())
+                mark = self.file.marks.get(query.group, disk.Watermark())
                 if is_part(query.group) and not (mark.last and self._holding.number):
                     # The part was taken or dropped, or is not complete yet.
                     return query.answer(unreadable(f"it has no part {query.group}; restart the snapshot"))
@@ -187,7 +187,7 @@ class Reader:
 
     def _save(self, query: disk.SaveRecords) -> list[str]:
         """Export the records to one Parquet file per keyspace. Existing files are overwritten."""
-        table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Mark())
+        table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Watermark())
         if table is None or not mark.last:
             return []
         paths, records = [], f"FROM {table}"
@@ -249,7 +249,7 @@ class Reader:
 
     def _section_ends(self, query: disk.KeysIn) -> list[bytes]:
         """Return tokens that divide the keys of a walk about evenly. Each section costs a scan, so there are few."""
-        records, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Mark())
+        records, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Watermark())
         keys, key_mb_max = mark.keys, min(mark.data_bytes, mark.keys * KEY_BYTES_MAX) >> 20
         by_size = key_mb_max * SECTION_MEMORY_SHARE // self.file.memory_mb
         sections, ends = min(max(keys // SECTION_KEYS, by_size) + 1, SECTIONS_MAX), None

@@ -156,7 +156,7 @@ def _now_ms(file: StateFile) -> int:
 
 
 def _is_loading(file: StateFile) -> str:
-    """Return the condition for the lots of unfinished snapshots. Without a mark, their loss could not be recorded."""
+    """Return the condition for the lots of unfinished snapshots. Without a watermark, no loss can be recorded."""
     owners = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
     return f"lot IN (SELECT lot FROM state.lots WHERE list_contains({owners}::BIGINT[], owner))"
 

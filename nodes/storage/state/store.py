@@ -183,8 +183,8 @@ class StateStore:
 
     # ---- recovery, before `start` ----
 
-    def marks(self) -> dict[str, disk.Mark]:
-        """Return the mark of each group and part."""
+    def marks(self) -> dict[str, disk.Watermark]:
+        """Return the watermark of each group and part."""
         return dict(self._file.marks)
 
     def keep_only(self, groups: set[str]) -> None:
@@ -388,7 +388,7 @@ class StateStore:
         else:
             self._load(effect)
             answer = effect.answer(None)
-        # Nothing relies on a chunk before its snapshot's mark, and a retry would write it twice.
+        # Nothing relies on a chunk before its snapshot's watermark, and a retry would write it twice.
         if not (isinstance(effect, disk.Load) and effect.table):
             self._file.confirm()
         return answer
@@ -420,7 +420,7 @@ class StateStore:
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
-            assert file.marks.get(handed.part, disk.Mark()).last, "H5: the recipient has the whole part"
+            assert file.marks.get(handed.part, disk.Watermark()).last, "H5: the recipient has the whole part"
             ranges -= handed.ranges
             with file.cursor() as cursor:
                 self._taken_clients = {handed.part: clients_of(cursor, file.scopes[handed.part])}

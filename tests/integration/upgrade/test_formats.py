@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.disk import Mark, mark_of
+from bus_kv.core.disk import Watermark, watermark_of
 from bus_kv.core.machine import Publish, Received, Stored, StoreGet
 from bus_kv.errors import MalformedRequest, PreconditionFailed
 from bus_kv.knobs import SECOND_NS, Knobs
@@ -182,8 +182,8 @@ def test_an_unknown_operation_is_not_applied_as_a_put() -> None:
 
 
 def test_an_unknown_field_of_a_mark_is_ignored() -> None:
-    fields = {name: getattr(Mark(1, 2), name) for name in Mark.__dataclass_fields__}
-    assert mark_of({**fields, "future": 1}) == Mark(1, 2)
+    fields = {name: getattr(Watermark(1, 2), name) for name in Watermark.__dataclass_fields__}
+    assert watermark_of({**fields, "future": 1}) == Watermark(1, 2)
 
 
 # ---- real processes ----

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Flush, Flushed, Mark
+from bus_kv.core.disk import Flush, Flushed, Watermark
 from bus_kv.protocol.entry import RANGES
 from bus_kv.protocol.ranges import checked_change
 from coordinator import view as cluster_view
@@ -54,7 +54,7 @@ def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_ready_for(self: Store, entry: LogEntry) -> bool:
         if name := part_gained_by(entry):
             handed = checked_change(entry.records[0].header).handoff
-            self._parts.setdefault(name, Mark(lineage=((1, 1),), handed=handed))
+            self._parts.setdefault(name, Watermark(lineage=((1, 1),), handed=handed))
         return True
 
     monkeypatch.setattr(Store, "is_ready_for", is_ready_for)

@@ -169,7 +169,7 @@ def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges, a
 
 
 def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
-    """Check that the state on disk and its oplog equal the log up to the mark.
+    """Check that the state on disk and its oplog equal the log up to the watermark.
 
     A snapshot without a later flush may lack keys that were overwritten or lost, up to `whole_seq`, while it was
     read.

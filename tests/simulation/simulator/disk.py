@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bus_kv.core.disk import DiscardedRead, LogPage, Mark, Trim, Truncation
+from bus_kv.core.disk import DiscardedRead, LogPage, Trim, Truncation, Watermark
 from bus_kv.core.machine import AppendCompleted, AppendStalled
 from bus_kv.protocol.amnesia import AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.entry import decode_entry
@@ -227,12 +227,12 @@ class Disk:
         entries = self.entries.get(trim.group, [])
         self.entries[trim.group] = [entry for entry in entries if entry.last > trim.last]
 
-    def can_replay(self, marks: dict[str, Mark]) -> bool:
-        """Return whether the log can be replayed from these marks."""
+    def can_replay(self, marks: dict[str, Watermark]) -> bool:
+        """Return whether the log can be replayed from these watermarks."""
         if not all(map(is_part, marks.keys() - self.replicas.keys())):
             return False
         for row in self.replicas.values():
-            mark, entries = marks.get(row.group, Mark()), self.entries.get(row.group, [])
+            mark, entries = marks.get(row.group, Watermark()), self.entries.get(row.group, [])
             last = mark.last
             if last < row.base_seq or (last and not row.owns(mark)):
                 return False
@@ -243,10 +243,10 @@ class Disk:
                 return False
         return not self.lacks_part(marks)
 
-    def lacks_part(self, marks: dict[str, Mark]) -> bool:
-        """Return whether the log after these marks gains a part that the marks lack."""
+    def lacks_part(self, marks: dict[str, Watermark]) -> bool:
+        """Return whether the log after these watermarks gains a part that the watermarks lack."""
         rows = [row for own in self.entries.values() for row in own]
-        return lacks_part([r for r in rows if r.last > marks.get(r.group, Mark()).last], marks)
+        return lacks_part([r for r in rows if r.last > marks.get(r.group, Watermark()).last], marks)
 
     def crash(self) -> None:
         """Keep or drop the transaction in flight, and drop all queued work."""

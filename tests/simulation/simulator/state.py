@@ -22,7 +22,6 @@ from bus_kv.core.disk import (
     KeysIn,
     Load,
     Lookup,
-    Mark,
     OplogPage,
     PointQuery,
     RequestsOf,
@@ -31,6 +30,7 @@ from bus_kv.core.disk import (
     StateChunk,
     StateWrite,
     Unread,
+    Watermark,
 )
 from bus_kv.core.machine import Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
@@ -74,7 +74,7 @@ class Group:
     """The state of one group or one part."""
 
     def __init__(self) -> None:
-        self.mark = Mark()
+        self.mark = Watermark()
         self.rows: dict[bytes, tuple[int, Record]] = {}
         """Key -> (position in the table, record)."""
         self.positions = 0
@@ -112,7 +112,7 @@ class Group:
                 self._add_rows([(token, (0, (row["value"], logged.epoch, seq, row["expires_at"] or None)))])
                 self._count(1, 1, len(row["key"]) + len(row["value"]))
 
-    def _give(self, part: Group) -> Mark:
+    def _give(self, part: Group) -> Watermark:
         ranges = self.mark.handed.ranges
         part.clear()
         part._add(self)
@@ -328,11 +328,11 @@ class State:
         return self.groups.get(id) or self.groups.setdefault(id, Group())
 
     @property
-    def marks(self) -> dict[str, Mark]:
+    def marks(self) -> dict[str, Watermark]:
         return _marks(self.groups)
 
     @property
-    def parts(self) -> dict[str, Mark]:
+    def parts(self) -> dict[str, Watermark]:
         return {name: mark for name, mark in self.marks.items() if is_part(name)}
 
     def submit(self, effect: StateWrite | PointQuery) -> None:
@@ -432,5 +432,5 @@ class State:
         return effect.answer(None)
 
 
-def _marks(groups: dict[str, Group]) -> dict[str, Mark]:
+def _marks(groups: dict[str, Group]) -> dict[str, Watermark]:
     return {name: group.mark for name, group in groups.items() if group.mark.last}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.disk import Lookup, Mark
+from bus_kv.core.disk import Lookup, Watermark
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
@@ -31,7 +31,7 @@ class Cold:
 
     def __init__(self, **knobs: Any) -> None:
         self.asked: list[tuple[Any, Any]] = []
-        recovered = Recovered(Mark(1, KEYS, 1, KEYS, KEYS * 1000, ((1, 0),), ALL_TOKENS))
+        recovered = Recovered(Watermark(1, KEYS, 1, KEYS, KEYS * 1000, ((1, 0),), ALL_TOKENS))
         environment = Environment(lambda query, on_done: self.asked.append((query, on_done)), lambda: SECOND_NS)
         self.replica = Replica(GROUP, Member("n1", "i"), Knobs(**knobs), Sizes(1 << 17), recovered, environment)
         self.replica.log.open(GROUP, 0)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.disk import Flush, Flushed, Mark, Trim
+from bus_kv.core.disk import Flush, Flushed, Trim, Watermark
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import DELETE, Batch
 from nodes.kv.flush import FLUSH_MEMORY_SHARE, RECORDS_PER_TURN, Committed, Flusher, free_some
@@ -29,14 +29,14 @@ class Flushing:
     """A backlog of entries with large values, committed before the first flush."""
 
     def __init__(self) -> None:
-        self.table = Table(Mark(), 1 << 20, 4)
+        self.table = Table(Watermark(), 1 << 20, 4)
         self.asked: list[tuple[Flush, Any]] = []
         knobs = Knobs(duckdb_memory_mb=MEMORY_MB)
         self.flusher = Flusher(
             "g1",
-            Mark(),
+            Watermark(),
             self.table,
-            Ownership(Mark()),
+            Ownership(Watermark()),
             knobs,
             lambda query, on_done: self.asked.append((query, on_done)),
         )
@@ -88,12 +88,12 @@ def test_a_large_backlog_is_split_into_several_flushes(tmp_path: Path) -> None:
 
 def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
     asked: list[tuple[Flush, Any]] = []
-    table, writer = Table(Mark(), 1, 4), Writer()
+    table, writer = Table(Watermark(), 1, 4), Writer()
     flusher = Flusher(
         "g1",
-        Mark(),
+        Watermark(),
         table,
-        Ownership(Mark()),
+        Ownership(Watermark()),
         Knobs(flush_bytes=1),
         lambda query, on_done: asked.append((query, on_done)),
     )
@@ -135,20 +135,20 @@ def test_members_flush_in_turn(per_second: int) -> None:
         def ask(_: Any, on_done: Any) -> None:
             asked.append((at, on_done))
 
-        table = Table(Mark(), 1 << 20, 4)
-        return Flusher("g1", Mark(), table, Ownership(Mark()), knobs, ask, at / 3)
+        table = Table(Watermark(), 1 << 20, 4)
+        return Flusher("g1", Watermark(), table, Ownership(Watermark()), knobs, ask, at / 3)
 
     flushers = [flusher_of(at) for at in range(3)]
     order: list[int] = []
     for seq in range(1, 1000):
         now_ns = seq * SECOND_NS // 100
         for flusher in flushers:
-            flusher.add(Committed([], [], per_second // 100, Mark(1, seq)), now_ns)
+            flusher.add(Committed([], [], per_second // 100, Watermark(1, seq)), now_ns)
             flusher.end_turn(now_ns)
         assert len(asked) <= 1, "only one member flushes at a time"
         for at, on_done in asked:
             order.append(at)
-            on_done(Flushed(Mark(1, seq)))
+            on_done(Flushed(Watermark(1, seq)))
         asked.clear()
     assert len(order) >= 9
     assert order == [(order[0] + n) % 3 for n in range(len(order))]
@@ -159,18 +159,18 @@ def test_members_flush_in_turn(per_second: int) -> None:
 
 def flushed_log(**knobs: Any) -> Flusher:
     """Use a log of three flushed entries with ten bytes each."""
-    table = Table(Mark(), 1 << 20, 4)
+    table = Table(Watermark(), 1 << 20, 4)
     asked: list[tuple[Flush, Any]] = []
     flusher = Flusher(
         "g1",
-        Mark(),
+        Watermark(),
         table,
-        Ownership(Mark()),
+        Ownership(Watermark()),
         Knobs(log_keep_bytes=0, **knobs),
         lambda query, on_done: asked.append((query, on_done)),
     )
     for seq in (1, 2, 3):
-        flusher.add(Committed([], [], 10, Mark(1, seq)), 0)
+        flusher.add(Committed([], [], 10, Watermark(1, seq)), 0)
     flusher.end_turn(1 << 62)
     [(flush, on_done)] = asked
     on_done(Flushed(flush.mark))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec import structs
 
-from bus_kv.core.disk import ClientsOf, Drop, HistoryOf, Mark, RequestsOf
+from bus_kv.core.disk import ClientsOf, Drop, HistoryOf, RequestsOf, Watermark
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import NUMBER_MAX, Knobs
 from bus_kv.protocol import batch as b
@@ -59,8 +59,10 @@ def results(reply: BatchReply) -> list[Any]:
 class Primary(Alone):
     """A store that starts from the state. It commits at once, and its disk answers at once."""
 
-    def __init__(self, state: State, group: str = "g1", parts: dict[str, Mark] | None = None, **knobs: Any) -> None:
-        mark = state.store.marks().get(group, Mark())
+    def __init__(
+        self, state: State, group: str = "g1", parts: dict[str, Watermark] | None = None, **knobs: Any
+    ) -> None:
+        mark = state.store.marks().get(group, Watermark())
         self.state, self.parts = state, {} if parts is None else parts
         super().__init__(Knobs(**knobs), Recovered(mark, state.ask(ClientsOf(group)), self.parts), group)
         self.log.start, self.log.epoch = (mark.epoch, mark.last), mark.epoch + 1

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Mark
+from bus_kv.core.disk import Watermark
 from bus_kv.errors import OutcomeUnknown
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.entry import LogRecord
@@ -52,7 +52,7 @@ class Logs:
         self.counters = {member.node: Counter() for member in MEMBERS}
         environment = Environment(lambda _query, _then: None, lambda: self.now_ns, lambda *sent: self.sent.append(sent))
         self.logs = {
-            own.node: ReplicatedLog(FIRST, own, Mark(), self.counters[own.node], Knobs(), 1 << 20, environment)
+            own.node: ReplicatedLog(FIRST, own, Watermark(), self.counters[own.node], Knobs(), 1 << 20, environment)
             for own in MEMBERS
         }
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import Load, Mark, Truncation
+from bus_kv.core.disk import Load, Truncation, Watermark
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.shard_map import Group, GroupState, Member
@@ -32,7 +32,7 @@ class Former:
         config = NodeConfig("c", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
         self.node = NodeMachine(config, Knobs(remove_after_s=AFTER_S))
         self.now_ns = SECOND_NS
-        replica = self.node.membership.new_replica(WITH, Recovered(Mark(3, 9, 1, 1, 1, ((3, 1),))))
+        replica = self.node.membership.new_replica(WITH, Recovered(Watermark(3, 9, 1, 1, 1, ((3, 1),))))
         replica.log.promise(3, "t3")
         self.node.is_running = True
         self.version = 0

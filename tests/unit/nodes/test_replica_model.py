@@ -1,7 +1,7 @@
 """Compares one replica with a dictionary under writes, reads, scans, imports, lost ranges, flushes and restarts.
 
 The disk handles a query in two steps: it executes the query, and later it delivers the result. Other events may come
-in between. A restart between the steps of a flush finds a mark that the replica has never seen.
+in between. A restart between the steps of a flush finds a watermark that the replica has never seen.
 """
 
 from __future__ import annotations

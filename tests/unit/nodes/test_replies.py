@@ -2,7 +2,7 @@
 
 import json
 
-from bus_kv.core.disk import Flush, Flushed, HistoryOf, Mark
+from bus_kv.core.disk import Flush, Flushed, HistoryOf, Watermark
 from bus_kv.core.machine import AppendCompleted, Publish, Received, Span
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.subjects import Subjects
@@ -27,7 +27,7 @@ def test_a_query_whose_disk_is_late_is_answered_once_at_its_deadline():
             for flush in [e for e in ready.effects if isinstance(e, Flush)]:
                 node.step(flush.answer(Flushed(flush.mark)), node.now_ns)
 
-    log = node.membership.new_replica(group, Recovered(Mark(ranges=WHOLE))).log
+    log = node.membership.new_replica(group, Recovered(Watermark(ranges=WHOLE))).log
     log.open(group, 0)
     end_turns()
     log.activate(group)

@@ -8,7 +8,7 @@ from zlib import crc32
 
 import pytest
 
-from bus_kv.core.disk import Failed, Flush, Flushed, Load, Mark, Trim
+from bus_kv.core.disk import Failed, Flush, Flushed, Load, Trim, Watermark
 from bus_kv.core.machine import AppendCompleted, Received
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
@@ -64,7 +64,7 @@ class Learner:
 def chunk() -> dict[str, Any]:
     return {
         "type": "chunk",
-        "mark": asdict(Mark(1, 10, 1, 1, 1, ((1, 1),))),
+        "mark": asdict(Watermark(1, 10, 1, 1, 1, ((1, 1),))),
         "table": "kv",
         "chunk": CHUNK,
         "checksum": crc32(CHUNK),
@@ -132,7 +132,7 @@ def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> N
     """The old state must be cleared first, before the replica can become a member."""
     learner = Learner()
     node = learner.node
-    learner.ask_for_snapshot()({**chunk(), "mark": asdict(Mark()), "place": None})
+    learner.ask_for_snapshot()({**chunk(), "mark": asdict(Watermark()), "place": None})
     append = node.take_ready(node.now_ns).append
     assert append is not None
     node.step(AppendCompleted(append.ticket), node.now_ns)
@@ -150,7 +150,7 @@ def test_a_late_reply_to_the_replaced_log_starts_no_snapshot() -> None:
     learner.replica.log.catch_up.start(A)
     _, fields, on_reply = learner.calls.pop()
     assert fields["type"] == "fetch"
-    learner.node.membership.replace(learner.replica, Mark(1, 10, 1, 1, 1, ((1, 1),)), (), 10)
+    learner.node.membership.replace(learner.replica, Watermark(1, 10, 1, 1, 1, ((1, 1),)), (), 10)
     on_reply({"type": "trimmed"})
     assert learner.calls == []
 
@@ -183,7 +183,7 @@ def test_the_log_is_not_trimmed_while_a_replica_fetches(type: str) -> None:
     if type == "snapshot":
         replica.log.status, replica.log.is_active = Status.ACTIVE, True
     for seq in (1, 2, 3):
-        replica.store.flusher.add(Committed([], [], 10, Mark(1, seq)), node.now_ns)
+        replica.store.flusher.add(Committed([], [], 10, Watermark(1, seq)), node.now_ns)
 
     def trims(after_s: int) -> list[Trim]:
         node.replicas.use("g1")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import Append, EntryRow, Mark, ReplicaRow, Truncation
+from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation, Watermark
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.protocol.entry import RANGES, WRITE, LogEntry, LogRecord
 from bus_kv.protocol.ranges import ALL_TOKENS, Handoff
@@ -50,26 +50,26 @@ def test_replay_needs_a_log_that_covers_the_checkpoint(
     node_log: NodeLog, first: int, last: int, mark: int, expected: bool
 ) -> None:
     fill(node_log, first=first, last=last)
-    assert _can_replay(node_log, {"g1": Mark(1, mark, created=1)}) is expected
+    assert _can_replay(node_log, {"g1": Watermark(1, mark, created=1)}) is expected
 
 
 def test_the_checkpoint_of_a_deleted_group_with_the_same_id_is_rejected(node_log: NodeLog) -> None:
     fill(node_log, first=1, last=9)
-    assert not _can_replay(node_log, {"g1": Mark(0, 3)})
+    assert not _can_replay(node_log, {"g1": Watermark(0, 3)})
 
 
 @pytest.mark.parametrize(("mark", "expected"), [(7, True), (0, False), (3, False)])
 def test_an_empty_log_needs_the_checkpoint_of_its_snapshot(node_log: NodeLog, mark: int, expected: bool) -> None:
     """The snapshot may exist only in the state's write-ahead log."""
     fill(node_log, first=8, last=7, base_seq=7)
-    marks = {"g1": Mark(1, mark, created=1)} if mark else {}
+    marks = {"g1": Watermark(1, mark, created=1)} if mark else {}
     assert _can_replay(node_log, marks) is expected
 
 
 def test_a_log_with_a_gain_needs_a_checkpoint_with_the_part(node_log: NodeLog) -> None:
     handed = Handoff(5, "g2", "g1", ALL_TOKENS, 1)
     fill(node_log, first=4, last=4, record=LogRecord(RANGES, [1, [], ALL_TOKENS, handed]))
-    before = {"g1": Mark(1, 3, created=1)}
+    before = {"g1": Watermark(1, 3, created=1)}
     assert not _can_replay(node_log, before)
-    assert _can_replay(node_log, before | {handed.part: Mark(1, 9)})
-    assert _can_replay(node_log, {"g1": Mark(1, 4, created=1)})
+    assert _can_replay(node_log, before | {handed.part: Watermark(1, 9)})
+    assert _can_replay(node_log, {"g1": Watermark(1, 4, created=1)})

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import HEAD, NEVER_MS, Mark, Unread
+from bus_kv.core.disk import HEAD, NEVER_MS, Unread, Watermark
 from bus_kv.protocol.ranges import Ranges
 from nodes.kv.table import UNKNOWN, Table
 
 if TYPE_CHECKING:
     from nodes.kv.table import Writes
 
-ON_DISK = Mark(epoch=1, last=9, keys=3, ranges=Ranges([b"a", b"z"]))
+ON_DISK = Watermark(epoch=1, last=9, keys=3, ranges=Ranges([b"a", b"z"]))
 
 
 def write(*keys: bytes, seq: int = 1) -> Writes:
@@ -24,14 +24,14 @@ def flush(table: Table) -> None:
 
 
 def filled(count: int, cache_bytes: int) -> Table:
-    table = Table(Mark(), cache_bytes, 4)
+    table = Table(Watermark(), cache_bytes, 4)
     for i in range(count):
         table.apply(write(b"k%d" % i, seq=i + 1), (), 1, 0)
     return table
 
 
 def test_a_new_group_knows_that_a_key_is_absent_without_the_disk() -> None:
-    assert Table(Mark(), 1 << 20, 4).get(b"a") is None
+    assert Table(Watermark(), 1 << 20, 4).get(b"a") is None
 
 
 def known(table: Table, key: bytes) -> Any:
@@ -65,7 +65,7 @@ def test_a_value_in_use_outlives_newer_ones() -> None:
 
 
 def test_a_write_during_a_flush_takes_precedence() -> None:
-    table = Table(Mark(), 0, 4)
+    table = Table(Watermark(), 0, 4)
     table.apply(write(b"a", seq=1), (), 1, 0)
     assert table.freeze() == write(b"a", seq=1)
     table.apply(write(b"a", seq=2), (), 0, 0)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.disk import Append, DiscardedRead, EntryRow, Flush, Mark, ReplicaRow, Truncation
+from bus_kv.core.disk import Append, DiscardedRead, EntryRow, Flush, ReplicaRow, Truncation, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import DISCARDED, decode_entry
@@ -146,7 +146,7 @@ def test_the_oplog_lists_a_rolled_back_operation_once(tmp_path: Path, row: Entry
         logged.batch.keys = [PREFIX + key for key in logged.batch.keys]
     for group in ("g1", "g2"):
         for last in (20, 21):  # two replicas report it
-            state.do(Flush(group, {}, [], Mark(2, last, ranges=WHOLE), lost * 2))
+            state.do(Flush(group, {}, [], Watermark(2, last, ranges=WHOLE), lost * 2))
     query = "SELECT group_id, epoch, seq, op, key, value, outcome FROM oplog ORDER BY group_id"
     rolled_back = [[group, 1, row.last, "put", b"lost", b"1", "rolled_back"] for group in ("g1", "g2")]
     assert state.sql(query, "g1", "g2") == rolled_back

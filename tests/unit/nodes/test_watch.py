@@ -10,7 +10,7 @@ import pytest
 from hypothesis import strategies as st
 
 from bus_kv.client.watch import Watch
-from bus_kv.core.disk import ChangesRead, Drop, Mark, Origin
+from bus_kv.core.disk import ChangesRead, Drop, Origin, Watermark
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
@@ -72,7 +72,7 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
 
 @pytest.mark.slow
 def test_the_record_of_a_recipient_does_not_spread_to_what_the_donor_has_kept(tmp_path: Path) -> None:
-    """The donor's mark still has the origin of the whole range."""
+    """The donor's watermark still has the origin of the whole range."""
     whole = (Origin(WHOLE[0], WHOLE[1], 1, (0, 0), (1, 1)),)
     donor, recipient = (Writer("g1", Ranges([WHOLE[0], MIDDLE])), Writer("g2", Ranges([MIDDLE, WHOLE[1]])))
     donor.epoch, recipient.epoch = 1, 3
@@ -90,12 +90,12 @@ def test_the_record_of_a_recipient_does_not_spread_to_what_the_donor_has_kept(tm
 
 def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
     bounds = tokens(*[b"%04d" % i for i in range(ORIGINS_MAX + 50)])
-    part = Mark(1, 5, origins=(Origin(WHOLE[0], WHOLE[1], 7, (0, 0), (1, 1)),))
-    mark = Mark()
+    part = Watermark(1, 5, origins=(Origin(WHOLE[0], WHOLE[1], 7, (0, 0), (1, 1)),))
+    mark = Watermark()
     for seq, pair in enumerate(pairwise(bounds), 1):
         gain = Ranges(pair)
         change = RangesChange(8 + seq, NO_TOKENS, gain, Handoff(seq, "g1", "g2", gain, 1))
-        mark = Mark(ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq)))
+        mark = Watermark(ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq)))
     assert len(mark.origins) == ORIGINS_MAX
     assert Ranges.of([origin[:2] for origin in mark.origins]) == mark.ranges
     assert {origin.created for origin in mark.origins} == {7}

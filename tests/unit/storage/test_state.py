@@ -10,7 +10,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.disk import Answered, Drop, Flushed, HistoryOf, KeysIn, Lookup, Mark, Unread
+from bus_kv.core.disk import Answered, Drop, Flushed, HistoryOf, KeysIn, Lookup, Unread, Watermark
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
@@ -126,7 +126,7 @@ def test_internal_operations_have_no_client(state: State, writer: Writer) -> Non
 def test_a_flush_without_operations_moves_the_mark(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1))))
     flush = writer.flush()
-    flush.mark = Mark(epoch=4, last=2, time_ms=2000, keys=1, data_bytes=11)
+    flush.mark = Watermark(epoch=4, last=2, time_ms=2000, keys=1, data_bytes=11)
     assert state.ask(flush) == Flushed(flush.mark)
     assert state.store.marks() == {"g1": flush.mark}
 

@@ -16,7 +16,7 @@ import duckdb
 import pytest
 
 import nodes.storage.state.store
-from bus_kv.core.disk import Failed, Lookup, Mark
+from bus_kv.core.disk import Failed, Lookup, Watermark
 from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.state.file import Undo, explain, set_aside, undo_unfinished
 from tests.support.command import environment
@@ -63,7 +63,7 @@ def test_a_killed_process_leaves_whole_flushes(tmp_path: Path, rounds: int) -> N
         copy = tmp_path / f"copy-{round}"
         shutil.copytree(data, copy)
         state = State(copy)
-        mark = state.store.marks().get("g1", Mark())
+        mark = state.store.marks().get("g1", Watermark())
         last = mark.last
         assert last >= acknowledged
         if last:
@@ -80,9 +80,9 @@ def test_a_start_uses_the_last_checkpoint_if_the_log_can_be_replayed(tmp_path: P
     assert (data / f"{FILE}.wal").stat().st_size > 0
     copy = tmp_path / "copy"
     shutil.copytree(data, copy)
-    reported: list[dict[str, Mark]] = []
+    reported: list[dict[str, Watermark]] = []
 
-    def can_replay(marks: dict[str, Mark]) -> bool:
+    def can_replay(marks: dict[str, Watermark]) -> bool:
         reported.append(marks)
         return True
 

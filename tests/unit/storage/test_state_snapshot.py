@@ -1,4 +1,4 @@
-"""A snapshot, copied chunk by chunk, reproduces the state at the mark where it began."""
+"""A snapshot, copied chunk by chunk, reproduces the state at the watermark where it began."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.core.disk import ClientsOf, HistoryOf, Load, Mark, SnapshotRead
+from bus_kv.core.disk import ClientsOf, HistoryOf, Load, SnapshotRead, Watermark
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.logged import LoggedBatch
 from nodes.storage.state import snapshot as state_snapshot
@@ -115,7 +115,7 @@ def test_a_snapshot_replaces_the_old_contents(source: State, target: State) -> N
 
 
 def test_flushes_during_a_snapshot_arrive_with_the_log(source: State, target: State) -> None:
-    """Concurrent writes are left out of the chunks, and arrive with the log after the mark."""
+    """Concurrent writes are left out of the chunks, and arrive with the log after the watermark."""
     writer = RandomWriter(seed=3)
     for _ in range(4):
         source.do(writer.next_flush())
@@ -164,7 +164,7 @@ def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> N
     half.store.close()
     again = State(tmp_path / "half")
     assert again.contents("g1").kv == {}
-    assert again.store.marks()["g1"] == Mark()
+    assert again.store.marks()["g1"] == Watermark()
     again.store.close()
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.disk import Ended, HistoryOf, Mark, ShardBounds
+from bus_kv.core.disk import Ended, HistoryOf, ShardBounds, Watermark
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, position_of, prefix_of, token_range
@@ -134,7 +134,7 @@ def test_locked_keys_are_listed(state: State, policy: str) -> None:
     x, y = (prefix + position_of(policy, key) for key in (b"x", b"y"))
     part, ranges = joined(puts([x]), one(b.GET, y)), Ranges(token_range(prefix))
     held = OpenTransactions([Intent(STEP._replace(kind=PREPARE), part.encode(), 1500)])
-    flush = replace(Writer().flush(), mark=Mark(3, 1, 2000, ranges=ranges, held=held.encode()))
+    flush = replace(Writer().flush(), mark=Watermark(3, 1, 2000, ranges=ranges, held=held.encode()))
     state.do(flush)
     shards = [ShardBounds(*token_range(prefix), "other", "s1")]
     columns = ("txn_id", "op", "key_text", "participants", "time")
