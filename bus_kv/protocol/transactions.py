@@ -100,7 +100,7 @@ class Step(NamedTuple):
         return [(0, count, self.trace)] if self.trace else []
 
     def encode(self, growth: Growth | None = None) -> bytes:
-        """From format 3 on, a PREPARE with a `growth` asks for that of its operations, and a COMMITTED has their sum."""
+        """From format 3 on, a PREPARE with a `growth` asks for that of its operations; a COMMITTED has their sum."""
         more = {} if growth is None else {"growth": [*growth.items()]}
         return encode_cbor({"order": [*self], **more})
 

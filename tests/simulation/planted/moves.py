@@ -124,7 +124,7 @@ def loss_does_not_wait_for_intents(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def loss_does_not_wait_for_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    _wait_only_for("holds", monkeypatch)
+    _wait_only_for("intents", monkeypatch)
 
 
 def _wait_only_for(what: str, monkeypatch: pytest.MonkeyPatch) -> None:

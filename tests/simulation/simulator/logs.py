@@ -193,7 +193,7 @@ class Replay:
         self._held = LockTable(without(self._held.encode(), lost))
 
     def _losses(self, lost: Ranges, version: Version) -> list[Logged]:
-        parts = [part for _, part in self._held.holds.values()]
+        parts = [part for _, part in self._held.intents.values()]
         held = [pair for part in parts for pair in zip(part.keys, part.values, strict=False)]
         loss = Logged(version, "loss", b"", None)
         return [

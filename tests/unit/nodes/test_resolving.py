@@ -59,9 +59,9 @@ def test_a_repeated_resolve_resolves_nothing_more(pieces: tuple[bytes, bytes]) -
     decided = STEP._replace(kind=COMMITTED)
     decide = Batch(bytes([b.DECIDE]), [b"a"], [None])
     assert not group.do(joined(decide, step_batch(b"a", decided)), 1, "client").failures
-    assert (group.settle(3), group.intents) == (b"1", 1)
-    assert (group.settle(3), group.intents) == (None, 1)
-    assert (group.settle(4), group.intents) == (NONE_LEFT, 0)
+    assert (group.resolve(3), group.intents) == (b"1", 1)
+    assert (group.resolve(3), group.intents) == (None, 1)
+    assert (group.resolve(4), group.intents) == (NONE_LEFT, 0)
     found = group.do(Batch(bytes([b.GET]) * 2, [b"m", b"o"]), 5)
     assert found.outcomes == bytes([b.FOUND]) * 2
 
@@ -77,7 +77,7 @@ def test_every_accepted_intent_can_be_resolved(spare: int) -> None:
     touch = Batch(bytes([KINDS["touch"]]) * 2, [b"m", b"o"], [None] * 2, ttls_ms=ttls_ms)
     is_held = not group.do(joined(step_batch(b"m", STEP), touch), 5).failures
     assert is_held == (spare == 6000)
-    assert group.settle(6) == NONE_LEFT
+    assert group.resolve(6) == NONE_LEFT
     assert group.intents == 0
 
 
@@ -87,4 +87,4 @@ def test_an_intent_is_resolved_after_max_payload_was_reduced() -> None:
     touch = Batch(bytes([KINDS["touch"]]), [b"m"], [None], ttls_ms={0: 10**6})
     assert not group.do(joined(step_batch(b"m", STEP), touch), 2).failures
     group.trio.nodes["n1"].replica.store.sizes = Sizes(1 << 17)
-    assert (group.settle(3), group.intents) == (NONE_LEFT, 0)
+    assert (group.resolve(3), group.intents) == (NONE_LEFT, 0)
