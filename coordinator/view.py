@@ -1,6 +1,6 @@
 """A coordinator's in-memory knowledge of the cluster. Together with the map, it is the input of `next_map`.
 
-`ClusterView`, at the end, joins the parts. None of it is persistent. A new coordinator rebuilds it from heartbeats and
+`ClusterView`, at the end, joins it all. None of it is persistent. A new coordinator rebuilds it from heartbeats and
 replies.
 """
 
@@ -43,7 +43,7 @@ CHOICES_MAX = 1000
 ALL_MEMBERS_NS = SECOND_NS
 """How long a gain waits for all members of the recipient before a majority is enough (H4)."""
 OVERDUE_NS = 3 * SECOND_NS
-"""Time after the loss at which a recipient without the part is reconfigured around the nodes that have it."""
+"""Time after the loss at which a recipient without the detached range is reconfigured around the nodes that have it."""
 
 
 class Clocks:
@@ -157,8 +157,8 @@ class HandoffProgress:
     """When the coordinator learned of the loss."""
     waited_ns: int = 0
     """Time since `lost_ns`."""
-    parts: dict[Member, Handoff | None] = field(default_factory=dict)
-    """Disk -> the part that it holds or has gained. None: it reported no part after the part was overdue."""
+    detached_ranges: dict[Member, Handoff | None] = field(default_factory=dict)
+    """Disk -> the detached range that it holds or has gained. None: it still had none when that was overdue."""
     has_donor_replied: bool = False
     is_gained: bool = False
 
@@ -178,24 +178,24 @@ class HandoffProgress:
             self.lost_ns = now_ns
         self.loss = handed
 
-    def part_for(self, recipient: Group) -> Handoff | None:
-        """Return the part on the recipient's primary. Parts can differ if a recovered donor has repeated its loss."""
+    def detached_for(self, recipient: Group) -> Handoff | None:
+        """Return the detached range on the recipient's primary. A recovered donor may have made a second one."""
         primary = recipient.member(recipient.primary)
-        return self.parts.get(primary) if primary else None
+        return self.detached_ranges.get(primary) if primary else None
 
     def holders(self, recipient: Group) -> tuple[Member, ...]:
         """Return the members that could log the gain."""
-        part = self.part_for(recipient)
-        return tuple(m for m in recipient.members if (own := self.parts.get(m)) and part in (None, own))
+        detached = self.detached_for(recipient)
+        return tuple(m for m in recipient.members if (own := self.detached_ranges.get(m)) and detached in (None, own))
 
     def may_gain(self, recipient: Group) -> bool:
-        """Check H4. A member without the part cannot accept the entries after the gain."""
+        """Check H4. A member without the detached range cannot accept the entries after the gain."""
         needed = len(recipient.members) if self.waited_ns < ALL_MEMBERS_NS else recipient.quorum
-        return self.part_for(recipient) is not None and len(self.holders(recipient)) >= needed
+        return self.detached_for(recipient) is not None and len(self.holders(recipient)) >= needed
 
     def needs_epoch(self, donor: Group, recipient: Group) -> bool:
         """Return whether the recipient's epoch is too low for the committed loss, or for a loss logged now."""
-        loss = self.part_for(recipient) or self.loss
+        loss = self.detached_for(recipient) or self.loss
         if loss is None and donor.state is not GroupState.ACTIVE:
             return False
         return not is_epoch_above(recipient, (loss or donor).epoch)

@@ -123,8 +123,8 @@ class Context:
         """`Weights` sets these three fields of the heartbeat."""
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas(Budget.of(knobs), self.peers)
-        self.parts: dict[str, Watermark] = {}
-        """The parts of handoffs on this node's disk, by name."""
+        self.detached_ranges: dict[str, Watermark] = {}
+        """The detached ranges of handoffs on this node's disk, by name."""
         self.dropped = Dropped()
         self.endpoints: defaultdict[str, Endpoint] = defaultdict(Endpoint)
         self.operations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)

@@ -23,7 +23,7 @@ from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE
 from bus_kv.protocol.messages.inbox import TO_NODE, Hello, Present, ToNode
 from bus_kv.protocol.messages.recovery import Copies, Copy, ListCopies, Remember, Remembered
 from bus_kv.protocol.messages.replication import Fetch, Fetched, Noted, Notices, RolledBack
-from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, CountKeys, FindMiddle, KeyCount, Middle
+from bus_kv.protocol.messages.shards import AwaitDetached, ChangeRanges, CountKeys, FindMiddle, KeyCount, Middle
 from bus_kv.protocol.messages.snapshot import FetchChunk
 from bus_kv.protocol.messages.sql import SqlBegin, SqlEnd, SqlFetch, SqlFetchPage
 from bus_kv.protocol.messages.watch import AwaitChange, ReadChanges
@@ -94,8 +94,8 @@ class Dispatcher:
                 reply(self.transport.piece(request))
             case ChangeRanges():
                 self.handoffs.on_order(request, reply)
-            case AwaitPart():
-                self.handoffs.on_part_request(request, reply)
+            case AwaitDetached():
+                self.handoffs.on_await_detached(request, reply)
             case CountKeys():
                 self._on_count(request, reply)
             case FindMiddle():

@@ -247,7 +247,7 @@ class NodeMachine(Context):
             append = self._replicate()
         if self._subscriptions.shards is not self.map.shards:
             self._subscriptions.follow_map()
-        if self.parts or self._handoffs.part_requests:
+        if self.detached_ranges or self._handoffs.detached_requests:
             self._handoffs.end_turn()
         if self.requests.replies:
             self._effects += self.requests.take_replies()

@@ -17,7 +17,7 @@ from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt, Span
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.ranges import is_part
+from bus_kv.protocol.ranges import is_detached
 from bus_kv.protocol.shard_map import stored_map
 from bus_kv.protocol.status import Health
 from bus_kv.protocol.verbs import VERBS
@@ -36,7 +36,7 @@ from bus_kv.runtime.process import (
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
-from nodes.groups.handoff import lacks_part
+from nodes.groups.handoff import lacks_detached_range
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
 from nodes.node import NodeMachine
@@ -190,12 +190,12 @@ class NodeProcess:
             self._state.keep_only(groups)
             self._machine.amnesia.update(self._log.amnesia)
             marks, clients = self._state.marks(), self._state.clients()
-            self._machine.parts.update({n: m for n, m in marks.items() if is_part(n) and m.last})
+            self._machine.detached_ranges.update({n: m for n, m in marks.items() if is_detached(n) and m.last})
             if (document := self._log.map()) is not None:
                 self._machine.restore_map(document)
             for row in self._log.replicas():
                 self._restore_replica(row, marks.get(row.group, Watermark()), clients.get(row.group, ()))
-                _check_parts(self._log, row.group, marks)
+                _check_detached_ranges(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(f"the log {self._log.path} is damaged ({error}); {START_EMPTY}") from None
 
@@ -295,7 +295,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         for row in node_log.replicas():
             # Check first: the old state may be intact, and the only copy of the data.
             _check_start(node_log, row.group, Watermark(), row.base_seq)
-            _check_parts(node_log, row.group, {})
+            _check_detached_ranges(node_log, row.group, {})
         aside = set_aside(options.data)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
     can_replay = partial(_can_replay, node_log)
@@ -315,7 +315,7 @@ def _can_replay(node_log: NodeLog, marks: dict[str, Watermark]) -> bool:
             return False
         if end and (last > end or _start_of(node_log, row.group, last) != last):
             return False
-        if lacks_part(node_log.entries(row.group, after=last), marks):
+        if lacks_detached_range(node_log.entries(row.group, after=last), marks):
             return False
     return True
 
@@ -356,9 +356,9 @@ def _check_forgotten(node_log: NodeLog, groups: set[str], marks: dict[str, Water
         raise DiskError(f"the log {node_log.path} is damaged (it has lost group {lost[0]}); {START_EMPTY}")
 
 
-def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Watermark]) -> None:
-    """Raise DiskError if the log gains a part that the state lacks. The rows of a moved shard are never in the log."""
-    if lacks_part(node_log.entries(group, after=marks.get(group, Watermark()).last), marks):
+def _check_detached_ranges(node_log: NodeLog, group: str, marks: dict[str, Watermark]) -> None:
+    """Raise DiskError if the log gains a detached range that the state lacks. Its rows are never in the log."""
+    if lacks_detached_range(node_log.entries(group, after=marks.get(group, Watermark()).last), marks):
         raise DiskError(
             f"group {group} has taken over shards whose data is not in its log {node_log.path}; "
             f"restore the matching {STATE_NAME}, or {START_EMPTY}"

@@ -169,7 +169,7 @@ class Ended(NamedTuple):
 
 
 class Inherited(NamedTuple):
-    """An epoch of another group that came with a part. Its writes between `first` and `end` are committed."""
+    """An epoch of another group that came with a detached range. Its writes between `first` and `end` are committed."""
 
     epoch: int
     first: int
@@ -177,7 +177,7 @@ class Inherited(NamedTuple):
     is_over: bool
     """No later write of the epoch is committed."""
     gained_seq: int
-    """The seq at which this group gained the part."""
+    """The seq at which this group gained the detached range."""
 
 
 class Origin(NamedTuple):
@@ -245,7 +245,7 @@ class Watermark:
     whole_seq: int = 0
     """A state from a snapshot may lack rows until its watermark reaches this seq. 0 if the state is complete."""
     purged: tuple[int, int] = (0, 0)
-    """The version of the newest purge, in this log or in one from which it has gained a part."""
+    """The version of the newest purge, in this log or in one from which it has gained a detached range."""
     refreshed: tuple[int, int] = (0, 0)
     """Likewise, the end of the newest entry with a refresh."""
 
@@ -283,10 +283,10 @@ Clients: TypeAlias = Sequence[tuple[str, int]]
 class Flushed(NamedTuple):
     mark: Watermark
     """As stored: the state may have corrected its keys and bytes."""
-    part: Watermark | None = None
-    """The watermark of the part that the flush gives."""
+    detached: Watermark | None = None
+    """The watermark of the detached range that the flush gives."""
     clients: Clients = ()
-    """Those of the part that the flush takes."""
+    """Those of the detached range that the flush takes."""
 
 
 @dataclass(slots=True)
@@ -307,14 +307,14 @@ class Flush(DiskQuery[Flushed]):
     """The tokens that the last entry removed from the group. Their records and history become invisible, and the
     state subtracts their keys and bytes from the watermark."""
     gives: bool = False
-    """The lost rows and all request ids of the group become the part `mark.handed.part`.
+    """The lost rows and all request ids of the group become the detached range `mark.handed.detached_name`.
 
-    The part's watermark is `mark` with the ranges, keys and bytes of the handoff, and without holds. `SnapshotRead`,
-    `Load` and `Drop` accept the name of a part as `group`.
+    The detached range's watermark is `mark` with the ranges, keys and bytes of the handoff, and without holds.
+    `SnapshotRead`, `Load` and `Drop` accept the name of a detached range as `group`.
     """
     takes: bool = False
-    """The group absorbs the records, history and request ids of the part `mark.handed.part`, and the state adds its
-    keys and bytes to the watermark."""
+    """The group absorbs the records, history and request ids of the detached range `mark.handed.detached_name`, and the
+    state adds its keys and bytes to the watermark."""
     is_urgent: bool = False
     """A handoff waits for this flush, so checkpoints and retention are postponed."""
     recount: bool = False
@@ -521,8 +521,8 @@ class StateChunk(NamedTuple):
 class SnapshotRead(DiskQuery[StateChunk]):
     """Read a chunk of a group's state as of position `last`.
 
-    `cursor` is None for the first chunk. Later versions are omitted. Rows from a part have lower epochs, so they are
-    included.
+    `cursor` is None for the first chunk. Later versions are omitted. Rows from a detached range have lower epochs, so
+    they are included.
     """
 
     group: str
@@ -589,7 +589,7 @@ class Load(DiskQuery[None]):
 
 @dataclass(slots=True)
 class Drop(DiskQuery[None]):
-    """Remove a deleted group or a part from the state."""
+    """Remove a deleted group or a detached range from the state."""
 
     group: str
 

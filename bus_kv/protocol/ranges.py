@@ -128,7 +128,7 @@ class Handoff(NamedTuple):
     """Epoch of the loss in the donor's log; 0 until the loss is logged."""
 
     @property
-    def part(self) -> str:
+    def detached_name(self) -> str:
         """The name under which the state keeps the rows between loss and gain. No group has such an id."""
         return f"{self.number}/{self.epoch}"
 
@@ -158,6 +158,6 @@ def checked_change(fields: object) -> RangesChange:
     return change
 
 
-def is_part(name: str) -> bool:
-    """Return whether a name in the state denotes a part rather than a group."""
+def is_detached(name: str) -> bool:
+    """Return whether a name in the state denotes a detached range rather than a group."""
     return "/" in name

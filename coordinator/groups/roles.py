@@ -164,9 +164,9 @@ def during_handoff(group: Group, map: ShardMap, view: ClusterView) -> Roles | No
         return Roles(group.members, group.primary, group.learners)
     if progress.loss is None:
         return grow(group, map, view, donor.members) or _refill(group, map, view) or transfer(group, view)
-    have_replied = all(member in progress.parts for member in group.members)
+    have_replied = all(member in progress.detached_ranges for member in group.members)
     is_stuck = progress.is_overdue and have_replied and not progress.may_gain(group)
-    return _around_part_holders(group, progress, map, view) if is_stuck else None
+    return _around_holders(group, progress, map, view) if is_stuck else None
 
 
 def _refill(recipient: Group, map: ShardMap, view: ClusterView) -> Roles | None:
@@ -186,10 +186,10 @@ def has_kept_copies(recipient: Group, map: ShardMap) -> bool:
     return served is not None and served.quorum >= copies_to_keep(map.moving[recipient.id], recipient, map)
 
 
-def _around_part_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, view: ClusterView) -> Roles | None:
-    """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
+def _around_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Make the holders of the detached range W members that include the primary (H4). If there are none, add one."""
     if holders := progress.holders(recipient):
-        primary = recipient.primary if progress.part_for(recipient) else fittest(holders, map, view)[0].node
+        primary = recipient.primary if progress.detached_for(recipient) else fittest(holders, map, view)[0].node
         others = [member for member in recipient.members if member not in holders]
         while write_quorum(len(holders) + len(others), recipient) > len(holders):
             others.pop()
@@ -197,7 +197,7 @@ def _around_part_holders(recipient: Group, progress: HandoffProgress, map: Shard
         if len(holders) + len(others) < floors_in(recipient, map)[0] and not progress.is_long_overdue:
             return None
         return Roles((*holders, *others), primary, recipient.learners)
-    able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
+    able = [m for m, detached in progress.detached_ranges.items() if detached and view.is_up(m)]
     if not able or any(member in recipient.learners for member in able):
         return _promote(recipient, view, able) if able else _refill(recipient, map, view)
     return Roles(recipient.members, recipient.primary, (fittest(able, map, view)[0],))

@@ -15,7 +15,7 @@ from typing import Any
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import PreconditionFailed, ShardUnavailable, ShardUnknown
 from bus_kv.protocol.messages.base import Ask, Refused, bind
-from bus_kv.protocol.messages.shards import AwaitPart, PartStored, RangesChanged
+from bus_kv.protocol.messages.shards import AwaitDetached, DetachedStored, RangesChanged
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState
@@ -144,7 +144,7 @@ def obstacle(donor: str, target: str, map: ShardMap, view: ClusterView) -> str:
 
 
 def can_hand_off(donor: Group, recipient: Group) -> bool:
-    """Check H1: the part exists only on the donor's disks."""
+    """Check H1: the detached range exists only on the donor's disks."""
     return all(member in donor.members for member in recipient.members)
 
 
@@ -226,7 +226,7 @@ def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
 
 
 class HandoffDriver:
-    """Orders the loss, asks for the part, and orders the gain. Each message is resent until it gets a reply."""
+    """Orders the loss, asks for the detached range, and orders the gain. Unanswered messages are resent."""
 
     def __init__(self, view: ClusterView, ask: Ask, now_ns: Callable[[], int], retry_ns: int) -> None:
         self._view, self._ask, self._now_ns, self._retry_ns = view, ask, now_ns, retry_ns
@@ -255,20 +255,20 @@ class HandoffDriver:
         is_ready = self._is_served(recipient) and not progress.needs_epoch(donor, recipient)
         has_to_lose = is_ready and progress.loss is None
         if donor.recovered > progress.ordered.number:
-            # The recovered log may lack the loss, and would then accept writes that the part lacks.
+            # The recovered log may lack the loss, and would then accept writes that the detached range lacks.
             has_to_lose = not progress.has_donor_replied
         if has_to_lose and self._is_served(donor):
             self._order(progress, donor, progress.ordered, map)
         if is_ready and progress.loss is not None and progress.may_gain(recipient):
-            self._order(progress, recipient, progress.part_for(recipient) or progress.loss, map)
+            self._order(progress, recipient, progress.detached_for(recipient) or progress.loss, map)
         asked = recipient.members
         if progress.is_overdue or not self._is_served(donor):
             asked = tuple(Member(id, node.incarnation) for id, node in sorted(map.nodes.items()))
         for member in filter(self._view.is_up, asked):
             number = progress.ordered.number
-            if not progress.parts.get(member) and self._claim_send((number, member)):
-                on_reply = bind(self._on_part, progress, member, progress.is_overdue)
-                self._ask(member.node, AwaitPart(number), on_reply)
+            if not progress.detached_ranges.get(member) and self._claim_send((number, member)):
+                on_reply = bind(self._on_detached, progress, member, progress.is_overdue)
+                self._ask(member.node, AwaitDetached(number), on_reply)
 
     def _is_served(self, group: Group) -> bool:
         primary = group.member(group.primary)
@@ -282,7 +282,7 @@ class HandoffDriver:
 
     def _order(self, progress: HandoffProgress, group: Group, handed: Handoff, map: ShardMap) -> None:
         if group.id != handed.donor:
-            assert progress.may_gain(group), "H4: the primary and a majority have the part"
+            assert progress.may_gain(group), "H4: the primary and a majority have the detached range"
             assert is_epoch_above(group, handed.epoch), "H5: the gain has the higher epoch"
         if self._claim_send((handed.number, group.epoch, group.id)):
             lose = handed.ranges if group.id == handed.donor else NO_TOKENS
@@ -293,36 +293,36 @@ class HandoffDriver:
         number, is_gain = progress.ordered.number, group.id == progress.ordered.recipient
         if isinstance(reply, Refused):
             self._retry_at_ns[number, group.epoch, group.id] = self._now_ns() + REFUSAL_RETRY_NS
-            # A node that has restarted may have lost its part.
+            # A node that has restarted may have lost its detached range.
             for member in group.members if is_gain else ():
-                progress.parts.pop(member, None)
+                progress.detached_ranges.pop(member, None)
                 self._retry_at_ns.pop((number, member), None)
         elif progress.is_about(reply.handed):
             progress.note_loss(reply.handed, self._now_ns())
             progress.has_donor_replied |= not is_gain
             progress.is_gained |= is_gain
 
-    def _on_part(
-        self, progress: HandoffProgress, member: Member, was_overdue: bool, reply: PartStored | Refused
+    def _on_detached(
+        self, progress: HandoffProgress, member: Member, was_overdue: bool, reply: DetachedStored | Refused
     ) -> None:
-        if isinstance(reply, PartStored) and progress.is_about(handed := reply.handed):
-            progress.note_loss(handed, self._now_ns())  # only a committed loss makes a part
-            progress.parts[member] = handed
+        if isinstance(reply, DetachedStored) and progress.is_about(handed := reply.handed):
+            progress.note_loss(handed, self._now_ns())  # only a committed loss makes a detached range
+            progress.detached_ranges[member] = handed
         elif was_overdue:
-            progress.parts.setdefault(member, None)
+            progress.detached_ranges.setdefault(member, None)
 
 
 # ---- record the end (H6) ----
 
 
 def with_finished_handoffs(map: ShardMap, view: ClusterView) -> ShardMap:
-    """Assign moving shards to their recipient once it has committed the gain, or once the part is lost."""
+    """Assign moving shards to their recipient once it has committed the gain, or once the detached range is lost."""
     for shards in handoffs(map):
         progress = view.work.handoff(shards[0].group, map)
         if progress and has_arrived(progress):
             if roles.has_kept_copies(map.groups[shards[0].taker], map):
                 map = _with_recipient(shards, map, AT_REST)
-        elif progress and _is_part_lost(progress, map, view):
+        elif progress and _is_detached_range_lost(progress, map, view):
             empty = {"state": ShardState.NEW, "since": map.map_version + 1}
             map = _with_recipient(shards, map, AT_REST | empty)
     return map
@@ -334,19 +334,19 @@ def handoffs(map: ShardMap) -> list[list[Shard]]:
 
 
 def has_arrived(progress: HandoffProgress) -> bool:
-    """Check H6. Ending any earlier would lose data, because nodes then drop the part."""
+    """Check H6. Ending any earlier would lose data, because nodes then drop the detached range."""
     assert progress.loss or not progress.is_gained, "H6: the loss precedes the gain"
     return progress.is_gained
 
 
-def _is_part_lost(progress: HandoffProgress, map: ShardMap, view: ClusterView) -> bool:
-    """Return whether an operator has declared disks of either group lost, and no remaining node has the part."""
+def _is_detached_range_lost(progress: HandoffProgress, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether an operator has declared disks of either group lost, and no node has the detached range."""
     number, donor, recipient, *_ = progress.ordered
     if max(map.groups[donor].begun, map.groups[recipient].begun) <= number:
         return False
     disks = [Member(id, node.incarnation) for id, node in map.nodes.items() if id not in view.down]
     disks += [*map.groups[donor].members, *map.groups[recipient].members]
-    return all(disk in progress.parts and not progress.parts[disk] for disk in disks)
+    return all(disk in progress.detached_ranges and not progress.detached_ranges[disk] for disk in disks)
 
 
 def _with_recipient(shards: list[Shard], map: ShardMap, fields: dict[str, Any]) -> ShardMap:

@@ -309,7 +309,7 @@ def same_shard(shard: Shard, map: ShardMap) -> list[Shard]:
 
 
 def _without_group(id: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
-    """Remove a stopped group. If it is a recipient, replace it with an empty group that gains the part instead."""
+    """Remove a stopped group. Replace a recipient with an empty group that gains the detached range instead."""
     map = without_records(map.shards_of(id), map, view)
     map = with_shards([shard for shard in map.shards.values() if shard.to == id], map, to="")
     if id not in map.moving:

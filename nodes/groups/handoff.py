@@ -1,8 +1,8 @@
 """Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Handoff").
 
 An order without a handoff creates or deletes shards. In a handoff the donor's primary logs the loss, and each of
-its replicas flushes the lost rows into a part. The recipient's primary logs the gain once the members have that part,
-and each of its replicas adopts the part in a flush. H1–H9 are in docs/invariants.md.
+its replicas flushes the lost rows into a detached range. The recipient's primary logs the gain once the members have
+that detached range, and each of its replicas adopts the detached range in a flush. H1–H9 are in docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import ABORT, Batch
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages.base import Refused, Reply
-from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
+from bus_kv.protocol.messages.shards import AwaitDetached, ChangeRanges, DetachedStored, RangesChanged
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges, RangesChange, checked_change
 from bus_kv.protocol.shard_map import Group, GroupState, ShardMap
 from nodes.context import Context, TimedComponent
-from nodes.kv.ownership import outside, part_gained_by
+from nodes.kv.ownership import detached_gained_by, outside
 from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
@@ -30,12 +30,12 @@ POLL_NS = 5 * MILLISECOND_NS
 """Interval at which a donor checks whether the transactions in a range are resolved."""
 FLUSH_WAIT_NS_MAX = 300 * MILLISECOND_NS
 """Longest time that a donor allows for the flushes of other replicas."""
-PART_WAIT_NS = 500 * MILLISECOND_NS
+DETACHED_WAIT_NS = 500 * MILLISECOND_NS
 """Timeout of a `part` request."""
 SAVE_RETRY_NS = 10 * SECOND_NS
 WAITING_MAX = 64
 """Limit of waiting orders per group, and of waiting `part` requests. Coordinators retry those that are dropped."""
-NO_PART = "this node does not have the part"
+NO_DETACHED_RANGE = "this node does not have the detached range"
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ class Handoffs(TimedComponent):
         self._losses: dict[str, _PendingLoss] = {}
         self._keep_open_until_ns = 0
         """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
-        self.part_requests: list[tuple[int, int, Reply[PartStored]]] = []
+        self.detached_requests: list[tuple[int, int, Reply[DetachedStored]]] = []
         """(handoff number, deadline, reply)."""
         self._is_saved: dict[tuple[str, int], bool] = {}
         """(group, epoch) -> whether the records of a recovered replica are in files; False while they are written."""
@@ -93,7 +93,7 @@ class Handoffs(TimedComponent):
             if name == "give":
                 for loss in [loss for loss in self._losses.values() if loss.close_ns < NEVER_NS]:
                     self._give_if_resolved(loss)
-            elif name == "check" and self._unused_parts(self._node.map):
+            elif name == "check" and self._unused_detached_ranges(self._node.map):
                 self._node.fetch_map()
 
     # ---- orders ----
@@ -201,66 +201,66 @@ class Handoffs(TimedComponent):
 
     # ---- the recipient ----
 
-    def on_part_request(self, request: AwaitPart, reply: Reply[PartStored]) -> None:
-        """Queue a request that `end_turn` replies to once this node has the part (H4)."""
-        if len(self.part_requests) < WAITING_MAX:
-            self.part_requests.append((request.number, self._node.now_ns + PART_WAIT_NS, reply))
+    def on_await_detached(self, request: AwaitDetached, reply: Reply[DetachedStored]) -> None:
+        """Queue a request that `end_turn` replies to once this node has the detached range (H4)."""
+        if len(self.detached_requests) < WAITING_MAX:
+            self.detached_requests.append((request.number, self._node.now_ns + DETACHED_WAIT_NS, reply))
 
     def end_turn(self) -> None:
         node = self._node
-        if node.parts:
+        if node.detached_ranges:
             self.timers.start_once("check", node.now_ns + SECOND_NS)
-        if not self.part_requests:
+        if not self.detached_requests:
             return
         logged = [(r.id, r.store.ranges.handed) for r in node.replicas.values()]
-        arrived = {mark.handed.number: mark.handed for mark in node.parts.values()}
+        arrived = {mark.handed.number: mark.handed for mark in node.detached_ranges.values()}
         arrived |= {handed.number: handed for id, handed in logged if handed.recipient == id}
-        requests, self.part_requests = self.part_requests, []
+        requests, self.detached_requests = self.detached_requests, []
         for number, deadline_ns, reply in requests:
             if number in arrived:
-                reply(PartStored(arrived[number]))
+                reply(DetachedStored(arrived[number]))
             elif deadline_ns <= node.now_ns:
-                reply(Refused(NO_PART))
+                reply(Refused(NO_DETACHED_RANGE))
             else:
-                self.part_requests.append((number, deadline_ns, reply))
+                self.detached_requests.append((number, deadline_ns, reply))
                 self.timers.start_once("wake", deadline_ns)
 
     def _obstacle_to_gain(self, replica: Replica, handed: Handoff) -> str:
         """Return why a gain cannot be logged, or "" if it can (H5)."""
-        part = self._node.parts.get(handed.part)
-        if part is None or part.handed != handed:
-            return NO_PART
+        detached = self._node.detached_ranges.get(handed.detached_name)
+        if detached is None or detached.handed != handed:
+            return NO_DETACHED_RANGE
         if replica.log.epoch <= handed.epoch:
             return "the epoch is not above that of the loss"
         return "the log has some of the range" if replica.store.ranges.end & handed.ranges else ""
 
-    # ---- parts that no local replica adopts ----
+    # ---- detached ranges that no local replica adopts ----
 
     def on_stored(self, map: ShardMap) -> None:
-        """Drop unused parts. Only the stored map is trusted, because any client can publish a map change."""
-        for name in self._unused_parts(map):
+        """Drop unused detached ranges. Only the stored map is trusted, because any client can publish a map change."""
+        for name in self._unused_detached_ranges(map):
             # Until the next append is durable, the log on disk may contain the gain of a removed replica.
-            self._node.when_durable(partial(self._drop, name, self._node.parts[name], map))
+            self._node.when_durable(partial(self._drop, name, self._node.detached_ranges[name], map))
 
     def _drop(self, name: str, mark: Watermark, map: ShardMap) -> None:
-        if self._node.parts.get(name) is mark and not self._is_needed(mark.handed, map):
-            del self._node.parts[name]
+        if self._node.detached_ranges.get(name) is mark and not self._is_needed(mark.handed, map):
+            del self._node.detached_ranges[name]
             self._node.query_disk(Drop(name))
 
-    def _unused_parts(self, map: ShardMap) -> list[str]:
+    def _unused_detached_ranges(self, map: ShardMap) -> list[str]:
         return [
             name
-            for name, mark in self._node.parts.items()
+            for name, mark in self._node.detached_ranges.items()
             if _has_ended(mark.handed, map) and not self._is_needed(mark.handed, map)
         ]
 
     def _is_needed(self, handed: Handoff, map: ShardMap) -> bool:
-        """Return whether the local replica of the recipient has yet to adopt the part (H7)."""
+        """Return whether the local replica of the recipient has yet to adopt the detached range (H7)."""
         replica, group = self._node.replicas.try_use(handed.recipient), map.groups.get(handed.recipient)
         if replica is None or replica.store.flusher.mark.handed.number >= handed.number:
             return False
-        logged = [part_gained_by(item.entry) for item in replica.log.tail.entries]
-        if replica.store.ranges.handed.number >= handed.number or handed.part in logged:
+        logged = [detached_gained_by(item.entry) for item in replica.log.tail.entries]
+        if replica.store.ranges.handed.number >= handed.number or handed.detached_name in logged:
             return True
         if group is None or (group.begun > handed.number and not group.reconcile):
             return False
@@ -275,14 +275,14 @@ class Handoffs(TimedComponent):
         group = node.map.groups.get(replica.id)
         if group is None or not group.recovered:
             return True
-        if handed.part in node.parts and group.recovered > handed.number:
+        if handed.detached_name in node.detached_ranges and group.recovered > handed.number:
             _lose_stale_rows(replica, change)
         if group.reconcile != "map":
             return True
         if not handed.number and change.lose & ranges.end and not self._save_records(replica):
             return False
         owned = node.map.ranges_of(node.map.shards_of(group.id))
-        for missed in sorted([mark.handed for mark in node.parts.values()]):
+        for missed in sorted([mark.handed for mark in node.detached_ranges.values()]):
             if (
                 missed.recipient == group.id
                 and missed.number > max(ranges.last_number, group.created)
@@ -321,13 +321,13 @@ class Handoffs(TimedComponent):
 
 
 def _lose_stale_rows(replica: Replica, gain: RangesChange) -> None:
-    """Lose the rows that a recovered replica still has in a gained range: the part is newer."""
+    """Lose the rows that a recovered replica still has in a gained range: the detached range is newer."""
     if stale := replica.store.ranges.end & gain.gain:
         replica.store.change_ranges(RangesChange(gain.version, stale, NO_TOKENS, NO_HANDOFF))
 
 
 def check_given(group: Group, batch: Batch, map: ShardMap) -> None:
-    """Raise WrongShard for keys whose loss a recovered donor may have forgotten: the part would miss new writes."""
+    """Raise WrongShard for keys whose loss a recovered donor may have forgotten: new writes would not move."""
     moving = map.moving.get(group.id, [])
     given = map.ranges_of([s for s in moving if s.group == group.id and s.number < group.recovered])
     if given and ABORT not in batch.kinds and any([given.has(key) for key in batch.keys]):
@@ -343,7 +343,7 @@ def _has_ended(handed: Handoff, map: ShardMap) -> bool:
     return all(shard.number != handed.number for shard in map.changing)
 
 
-def lacks_part(rows: Iterable[EntryRow], marks: Mapping[str, Watermark]) -> bool:
-    """Return whether these entries gain a part that is missing from a state with these watermarks."""
-    names = filter(None, (part_gained_by(decode_entry(row.body)) for row in rows))
+def lacks_detached_range(rows: Iterable[EntryRow], marks: Mapping[str, Watermark]) -> bool:
+    """Return whether these entries gain a detached range that is missing from a state with these watermarks."""
+    names = filter(None, (detached_gained_by(decode_entry(row.body)) for row in rows))
     return any(name not in marks or not marks[name].last for name in names)

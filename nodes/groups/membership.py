@@ -96,7 +96,7 @@ class Membership(TimedComponent):
         if recovered is None and node.may_have_forgotten(group):
             node.amnesia.setdefault(group.id, (0, 0))
             node.store_amnesia()
-        recovered = replace(recovered or Recovered(), parts=node.parts)
+        recovered = replace(recovered or Recovered(), detached_ranges=node.detached_ranges)
         replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)
         replica.log.lease.on_map(node.map, node.knobs)
         node.replicas.put(replica)

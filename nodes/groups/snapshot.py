@@ -4,8 +4,8 @@ The snapshot is the primary's state up to the watermark at the first request. Fl
 are read. The chunks omit later writes, which follow in the log. The learner writes the watermark last, so a learner
 that dies during the transfer starts again from nothing. It asks for the next chunk while it still writes earlier ones.
 
-Parts that the group has given and the primary still has are copied in the same way, before the watermark. If the group
-gives or takes a part while its own chunks are read, the transfer restarts.
+Detached ranges that the group has given and the primary still has are copied in the same way, before the watermark. If the
+group gives or takes a detached range while its own chunks are read, the transfer restarts.
 
 Only a learner discards its log, because a member may have acknowledged the entries. A member that needs a snapshot
 reports that in its heartbeat, leaves the configuration and returns as a learner (R8).
@@ -28,7 +28,7 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.base import Refused, Reply, bind
 from bus_kv.protocol.messages.replication import Trimmed
 from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, WireWatermark
-from bus_kv.protocol.ranges import is_part
+from bus_kv.protocol.ranges import is_detached
 from bus_kv.protocol.shard_map import Member
 from nodes.context import Context, TimedComponent
 from nodes.memory import Budget
@@ -53,9 +53,9 @@ class _Transfer:
     whole_seq: int = 0
     """Highest seq that the source had applied when it read a chunk. Up to here the snapshot may have holes."""
     mark: Watermark | None = None
-    part: str = ""
-    """The part being copied; empty for the group itself."""
-    next_parts: list[str] = field(default_factory=list)
+    detached: str = ""
+    """The detached range being copied; empty for the group itself."""
+    next_detached: list[str] = field(default_factory=list)
     cursor: ChunkCursor | None = None
     """Start of the next chunk."""
     steps: deque[Load | Drop | Callable[[_Transfer], None]] = field(default_factory=deque)
@@ -89,8 +89,8 @@ class Snapshots(TimedComponent):
         transfer = self._transfers.pop(group, None)
         if transfer and transfer.mark is not None:
             self._node.query_disk(Load(group, "", b""))
-        if transfer and transfer.part:
-            self._node.query_disk(Drop(transfer.part))
+        if transfer and transfer.detached:
+            self._node.query_disk(Drop(transfer.detached))
 
     def on_deadline(self, now_ns: int) -> None:
         for group in self.timers.pop_due(now_ns):
@@ -104,7 +104,7 @@ class Snapshots(TimedComponent):
         transfer.request_number, transfer.requested_ns = transfer.request_number + 1, self._node.now_ns
         last = (transfer.mark.epoch, transfer.mark.last) if transfer.mark else None
         request = FetchChunk(
-            group, *transfer.attempt, transfer.source.incarnation, last, transfer.part, transfer.cursor
+            group, *transfer.attempt, transfer.source.incarnation, last, transfer.detached, transfer.cursor
         )
         self._node.calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
@@ -119,42 +119,42 @@ class Snapshots(TimedComponent):
     # ---- the primary reads it ----
 
     def on_request(self, request: FetchChunk, reply: Reply[SnapshotChunk | Trimmed]) -> None:
-        node, part, attempt = self._node, request.part, (request.epoch, request.nonce)
+        node, detached, attempt = self._node, request.part, (request.epoch, request.nonce)
         replica = node.replicas.use_primary(request.group)
         is_same_disk = request.incarnation == node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
             reply(Refused(NOT_PRIMARY))
             return
         replica.note_fetch()
-        mark = node.parts.get(part) if part else replica.store.flusher.mark
+        mark = node.detached_ranges.get(detached) if detached else replica.store.flusher.mark
         if mark is None:
             reply(Trimmed())
             return
         last = request.last or (mark.epoch, mark.last)
-        query = SnapshotRead(part or replica.id, last, request.place, node.sizes.entry)
-        node.query_disk(query, lambda read: self._send_chunk(replica, part, mark, reply, read))
+        query = SnapshotRead(detached or replica.id, last, request.place, node.sizes.entry)
+        node.query_disk(query, lambda read: self._send_chunk(replica, detached, mark, reply, read))
 
     def _send_chunk(
         self,
         replica: Replica,
-        part: str,
-        mark: Watermark,
+        detached: str,
+        mark: Mark,
         reply: Reply[SnapshotChunk | Trimmed],
         read: StateChunk | Failed,
     ) -> None:
-        parts = self._node.parts
-        if part and part not in parts:
+        detached_ranges = self._node.detached_ranges
+        if detached and detached not in detached_ranges:
             reply(Trimmed())
             return
-        if not part and mark.handed != replica.store.ranges.handed:
+        if not detached and mark.handed != replica.store.ranges.handed:
             read = Failed("a handoff is in progress")
         if isinstance(read, Failed):
             reply(Refused(read.reason))
             return
         table, chunk, cursor = read
-        if not part:  # a concurrent flush may have replaced or removed rows of the chunk
+        if not detached:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
-        given = [name for name in parts if parts[name].handed.donor == replica.id]
+        given = [name for name in detached_ranges if detached_ranges[name].handed.donor == replica.id]
         reply(SnapshotChunk(WireWatermark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
 
     # ---- the learner writes it ----
@@ -163,7 +163,7 @@ class Snapshots(TimedComponent):
         group = transfer.replica.id
         if self._transfers.get(group) is not transfer or transfer.request_number != number:
             return
-        if isinstance(reply, Refused) or (isinstance(reply, Trimmed) and not transfer.part):
+        if isinstance(reply, Refused) or (isinstance(reply, Trimmed) and not transfer.detached):
             return  # the timer retries
         if isinstance(reply, SnapshotChunk) and crc32(reply.chunk) != reply.checksum:
             return
@@ -172,28 +172,28 @@ class Snapshots(TimedComponent):
             return
         self.timers.stop(group)
         transfer.request_number += 1
-        if isinstance(reply, Trimmed):  # the part's gain is committed, so snapshots of the recipient contain its rows
-            self._queue(transfer, Drop(transfer.part), self._next_part)
+        if isinstance(reply, Trimmed):  # the gain is committed, so snapshots of the recipient contain its rows
+            self._queue(transfer, Drop(transfer.detached), self._next_detached)
             return
         self._on_chunk(transfer, watermark_of(structs.asdict(reply.mark)), reply)
 
     def _on_chunk(self, transfer: _Transfer, mark: Watermark, reply: SnapshotChunk) -> None:
-        name = transfer.part or transfer.replica.id
+        name = transfer.detached or transfer.replica.id
         # A Load without a table clears the state, or completes it if it has a watermark.
         loads = [Load(name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
         loads += [Load(name, reply.table, reply.chunk)] if mark.last else []
         transfer.cursor = reply.place if mark.last else None
         go_on = partial(self._write_chunk, transfer, loads, len(reply.chunk))
-        if transfer.part and transfer.cursor:
+        if transfer.detached and transfer.cursor:
             go_on()
             return
-        if transfer.part:
-            self._queue(transfer, *loads, Load(name, "", b"", mark), partial(self._on_part_written, mark))
+        if transfer.detached:
+            self._queue(transfer, *loads, Load(name, "", b"", mark), partial(self._on_detached_written, mark))
             return
 
         transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
         if transfer.mark is None:  # the first chunk: discard the log before touching the state
-            transfer.mark, transfer.next_parts = mark, [*filter(is_part, reply.parts)]
+            transfer.mark, transfer.next_detached = mark, [*filter(is_detached, reply.parts)]
             log = transfer.replica.log
             assert log.is_learner, "R8: only a learner discards its log"
             # With this base the old state is not ahead of the log after a crash. And a log that ends before its base
@@ -214,7 +214,7 @@ class Snapshots(TimedComponent):
         if self._transfers.get(transfer.replica.id) is not transfer:
             return
         if not transfer.cursor:
-            self._queue(transfer, *loads, self._next_part)
+            self._queue(transfer, *loads, self._next_detached)
             return
         self._queue(transfer, *loads)
         if len(transfer.steps) <= CHUNKS_AT_ONCE:
@@ -258,16 +258,16 @@ class Snapshots(TimedComponent):
         pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
         self.timers.start(transfer.replica.id, max(transfer.requested_ns + pause_ns, self._node.now_ns))
 
-    def _on_part_written(self, mark: Watermark, transfer: _Transfer) -> None:
-        self._node.parts[transfer.part] = mark
-        self._next_part(transfer)
+    def _on_detached_written(self, mark: Watermark, transfer: _Transfer) -> None:
+        self._node.detached_ranges[transfer.detached] = mark
+        self._next_detached(transfer)
 
-    def _next_part(self, transfer: _Transfer) -> None:
-        """Copy the next missing part. After the last one, write the watermark that completes the snapshot."""
+    def _next_detached(self, transfer: _Transfer) -> None:
+        """Copy the next missing detached range. After the last one, write the watermark that completes the snapshot."""
         group, transfer.cursor = transfer.replica.id, None
-        missing = [name for name in transfer.next_parts if name not in self._node.parts]
-        transfer.part, *transfer.next_parts = missing or [""]
-        if transfer.part:
+        missing = [name for name in transfer.next_detached if name not in self._node.detached_ranges]
+        transfer.detached, *transfer.next_detached = missing or [""]
+        if transfer.detached:
             self._request_chunk(group)
             return
         assert transfer.mark is not None

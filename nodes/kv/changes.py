@@ -51,7 +51,7 @@ class Changes:
         store, mark, ranges = self._store, self._store.flusher.end, tokens_of(read)
         if ranges - store.ranges.served:
             if not (ranges - store.ranges.committed or store.flusher.is_awaited):
-                store.flusher.barrier(lambda: None)  # the rows of a part join the group in a flush
+                store.flusher.barrier(lambda: None)  # the rows of a detached range join the group in a flush
             respond(outside(store.group))
             return
 

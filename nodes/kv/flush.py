@@ -72,7 +72,7 @@ class Flusher:
         phase: float = 0.0,
         on_handed: Callable[[Flush, Flushed], None] = lambda _flush, _result: None,
     ) -> None:
-        """Start at `mark`. `on_handed` receives the result of a flush that gives or takes a part.
+        """Start at `mark`. `on_handed` receives the result of a flush that gives or takes a detached range.
 
         `phase`, from 0 to 1, shifts this node's flushes within the interval. The members thus flush at different
         times, and a majority stays free to acknowledge writes.

@@ -1,4 +1,4 @@
-"""Reads the keys on disk into the index: after a start, a snapshot, an import or the gain of a part.
+"""Reads the keys on disk into the index: after a start, a snapshot, an import or the gain of a detached range.
 
 Gets and writes do not wait for it, because they can look their keys up on disk. Work on a range of keys waits.
 """

@@ -1,8 +1,8 @@
 """The tokens that a group owns, the state that it inherits with them, and the load on them.
 
 The log determines ownership, never the map. A gain counts from its commit, a loss from its append (R11). A regained
-range is served only after its old records are gone, and a part only after the disk has given its rows to the group.
-A keyspace is not served from the append of an import until its flush.
+range is served only after its old records are gone, and a detached range only after the disk has given its rows to the
+group. A keyspace is not served from the append of an import until its flush.
 """
 
 from __future__ import annotations
@@ -125,27 +125,27 @@ def outside(group: str) -> BusKVError:
     return WrongShard(f"a key lies outside the shards of group {group}; read the map")
 
 
-def part_gained_by(entry: LogEntry) -> str:
-    """Return the name of the part that the entry gains, or an empty string. Raises MalformedRequest."""
+def detached_gained_by(entry: LogEntry) -> str:
+    """Return the name of the detached range that the entry gains, or an empty string. Raises MalformedRequest."""
     if entry.records[0].kind != RANGES:
         return ""
     change = checked_change(entry.records[0].header)
-    return change.handoff.part if change.gain and change.handoff.number else ""
+    return change.handoff.detached_name if change.gain and change.handoff.number else ""
 
 
-def inherited_expirations(part: Watermark) -> tuple[Ended, ...]:
-    """Return the bounds that keep a part's expired records expired, even if the recipient's log time lags."""
-    before = [past._replace(ranges=past.ranges & part.ranges) for past in part.set_back]
-    return (*[p for p in before if p.ranges], Ended(part.epoch + 1, part.time_ms, part.ranges))
+def inherited_expirations(detached: Watermark) -> tuple[Ended, ...]:
+    """Return the bounds that keep a detached range's expired records expired, even if the recipient's log time lags."""
+    before = [past._replace(ranges=past.ranges & detached.ranges) for past in detached.set_back]
+    return (*[p for p in before if p.ranges], Ended(detached.epoch + 1, detached.time_ms, detached.ranges))
 
 
-def inherited_epochs(part: Watermark, known: tuple[Inherited, ...], seq: int) -> tuple[Inherited, ...]:
-    """Return `known` extended by the epochs of a part that is gained at `seq`."""
-    ends = [*(first for _, first in part.lineage[1:]), part.last + 1]
-    gained = [past._replace(gained_seq=seq) for past in part.inherited]
+def inherited_epochs(detached: Watermark, known: tuple[Inherited, ...], seq: int) -> tuple[Inherited, ...]:
+    """Return `known` extended by the epochs of a detached range that is gained at `seq`."""
+    ends = [*(first for _, first in detached.lineage[1:]), detached.last + 1]
+    gained = [past._replace(gained_seq=seq) for past in detached.inherited]
     gained += [
-        Inherited(epoch, first, end, epoch < part.epoch, seq)
-        for (epoch, first), end in zip(part.lineage, ends, strict=True)
+        Inherited(epoch, first, end, epoch < detached.epoch, seq)
+        for (epoch, first), end in zip(detached.lineage, ends, strict=True)
     ]
     # The last item of each epoch wins: the most complete one or, in a tie, the one known before.
     ranked = sorted([*gained, *known], key=lambda past: (past.epoch, past.is_over, past.end))
@@ -153,15 +153,15 @@ def inherited_epochs(part: Watermark, known: tuple[Inherited, ...], seq: int) ->
 
 
 def changed_origins(
-    before: Watermark, change: RangesChange, part: Watermark | None, position: tuple[int, int]
+    before: Watermark, change: RangesChange, detached: Watermark | None, position: tuple[int, int]
 ) -> tuple[Origin, ...]:
-    """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
+    """Return the origins after a change of ranges at this position. `detached` is what it gains in a handoff."""
     gained = change.gain - before.ranges
-    # The ranges of a part stay until the next change, because the part's watermark is a copy of the donor's.
+    # Detached ranges stay until the next change, because their watermark is a copy of the donor's.
     origins = clipped_origins(before.origins, before.ranges if change.handoff.number else before.ranges - change.lose)
-    if part is not None:
-        left = part.epoch, part.last
-        inherited = clipped_origins(part.origins, gained)
+    if detached is not None:
+        left = detached.epoch, detached.last
+        inherited = clipped_origins(detached.origins, gained)
         origins += [origin._replace(left=left, arrived=position) for origin in inherited]
         gained -= Ranges.of([origin[:2] for origin in inherited])
     origins += [Origin(*pair, change.version, (0, 0), position) for pair in gained.pairs]

@@ -53,10 +53,10 @@ from nodes.kv.ownership import (
     KeySample,
     Ownership,
     changed_origins,
+    detached_gained_by,
     inherited_epochs,
     inherited_expirations,
     outside,
-    part_gained_by,
 )
 from nodes.kv.purges import Purges
 from nodes.kv.read import Loader, get_reply, values_needed
@@ -107,8 +107,8 @@ class Recovered:
     mark: Watermark = field(default_factory=Watermark)
     clients: Clients = ()
     """Clients that have requests on disk, each with its highest request number."""
-    parts: dict[str, Watermark] = field(default_factory=dict)
-    """The node's handoff parts by name. All its stores share this dictionary."""
+    detached_ranges: dict[str, Watermark] = field(default_factory=dict)
+    """The node's detached ranges by name. All its stores share this dictionary."""
 
 
 class _Uncommitted(Struct):
@@ -186,7 +186,7 @@ class Store:
         self._origins = mark.origins
         self.operations = self.cache_misses = 0
         """Counters since the store was created."""
-        self._parts, self.inherited = recovered.parts, mark.inherited
+        self._detached_ranges, self.inherited = recovered.detached_ranges, mark.inherited
         self._time_ms, self._created, self._set_back = mark.time_ms, mark.created, mark.set_back
         self.applied = self._remembered = mark.last
         """The last applied seq, and the last seq in the dedup window."""
@@ -415,9 +415,9 @@ class Store:
             self._dedup.add(clients, run_of(logged))
 
     def is_ready_for(self, entry: LogEntry) -> bool:
-        """Return whether a follower may log the entry: a gain requires its part (H5). Raises MalformedRequest."""
-        name = part_gained_by(entry)
-        return not name or name in self._parts
+        """Return whether a follower may log the entry: a gain requires its rows (H5). Raises MalformedRequest."""
+        name = detached_gained_by(entry)
+        return not name or name in self._detached_ranges
 
     def read(self, record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:
         """Decode a record from another node before it is logged. Raises MalformedRequest."""
@@ -732,16 +732,16 @@ class Store:
         if change.handoff.number:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
         committed.lost, self._imports.run = self.ranges.commit(change, entry.last), NO_TOKENS
-        part = self._parts[change.handoff.part] if committed.takes else None
-        self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
+        detached = self._detached_ranges[change.handoff.detached_name] if committed.takes else None
+        self._origins = changed_origins(self.flusher.end, change, detached, (entry.epoch, entry.last))
         # Gained keys have their earlier changes only on disk, and watches must notice a loss.
         self.recent.restart((entry.epoch, entry.last))
-        if part is not None:
+        if detached is not None:
             self.table.take(change.gain)
-            self.table.refreshed = max(self.table.refreshed, part.refreshed)
-            self._set_back = (*self._set_back, *inherited_expirations(part))
-            self.purges.newest = max(self.purges.newest, part.purged)
-            self.inherited = inherited_epochs(part, self.inherited, entry.last)
+            self.table.refreshed = max(self.table.refreshed, detached.refreshed)
+            self._set_back = (*self._set_back, *inherited_expirations(detached))
+            self.purges.newest = max(self.purges.newest, detached.purged)
+            self.inherited = inherited_epochs(detached, self.inherited, entry.last)
             self._last_delete = entry.epoch, entry.last
         if committed.lost:
             self.table.lose(committed.lost)
@@ -755,13 +755,13 @@ class Store:
         self._fail_parked(unserved, outside(self.group))
 
     def _send_flush(self, flush: Flush, on_done: Callable[[Flushed | Failed], None]) -> None:
-        if flush.takes:  # from now on no snapshot may read the part
-            del self._parts[flush.mark.handed.part]
+        if flush.takes:  # from now on no snapshot may read the detached range
+            del self._detached_ranges[flush.mark.handed.detached_name]
         self.query_disk(flush, on_done)
 
     def _on_handed(self, flush: Flush, flushed: Flushed) -> None:
-        if flushed.part is not None:
-            self._parts[flush.mark.handed.part] = flushed.part
+        if flushed.detached is not None:
+            self._detached_ranges[flush.mark.handed.detached_name] = flushed.detached
         else:
             self._dedup.add_stored(flushed.clients, self._time_ms)
 

@@ -111,7 +111,7 @@ class Table:
 
     @property
     def sizes(self) -> tuple[int, int]:
-        """(keys, bytes), at least 0: a follower may delete keys of a part before it has counted them."""
+        """(keys, bytes), at least 0: a follower may delete keys of a detached range before it has counted them."""
         return max(self.keys, 0), max(self.data_bytes, 0)
 
     # ---- single keys ----
@@ -303,10 +303,10 @@ class Table:
         self._expected_bytes *= bool(self.unindexed)
         self._absent = {key for key in self._absent if not lost.has(key)}
 
-    def take(self, part: Ranges) -> None:
-        """Note that the disk will gain the keys of a part."""
+    def take(self, detached: Ranges) -> None:
+        """Note that the disk will gain the keys of a detached range."""
         self.range_changes += 1
-        self.unindexed |= part
+        self.unindexed |= detached
 
     def forget(self, tokens: Ranges) -> None:
         """Index these tokens anew, because the disk will gain some of their keys."""

@@ -140,7 +140,7 @@ class Move(Stage):
         self.rest(100)
         self.until(lambda: self.cluster.is_at_rest, "a cluster at rest")
         check_groups(self.cluster)
-        self.until(lambda: not self.cluster.parts, "the end of all parts")
+        self.until(lambda: not self.cluster.detached_ranges, "the end of all detached ranges")
 
     def value(self, key: str = "p") -> Any:
         return self.request("get", key=key).get("value")

@@ -121,13 +121,13 @@ def test_a_group_on_one_disk_keeps_its_log_for_the_former_members() -> None:
 
 
 def test_a_handoff_ends_only_when_the_gain_is_on_a_majority() -> None:
-    """Its end makes the other nodes drop their parts."""
+    """Its end makes the other nodes drop their detached ranges."""
     stage = Move()
     stage.lead("n1")
     stage.order()
     stage.until(lambda: bool(stage.cluster.map().moving), "the handoff")
     stage.is_lost = entries_of("g2", "n2", "n3")
-    stage.until(lambda: len(stage.cluster.parts) >= 2, "the parts")
+    stage.until(lambda: len(stage.cluster.detached_ranges) >= 2, "the detached ranges")
     away, wiped = stage.cluster.nodes[1:]
     away.crash()
     stage.faults.replace_disk(wiped)

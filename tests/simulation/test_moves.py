@@ -9,19 +9,19 @@ import pytest
 
 from bus_kv.core.timers import NEVER_NS
 from tests.simulation.planted.moves import (
+    detached_before_the_commit,
+    detached_ranges_dropped_at_the_end,
     donor_leaves_too_soon,
     ended_before_the_gain,
     gain_in_an_older_epoch,
-    gain_with_one_part,
-    gain_without_the_part,
+    gain_with_one_copy,
+    gain_without_the_rows,
     loss_does_not_wait_for_decisions,
     loss_does_not_wait_for_intents,
     moved_again_during_a_handoff,
-    part_before_the_commit,
-    parts_dropped_at_the_end,
     request_ids_stay_behind,
     snapshot_spans_a_handoff,
-    snapshots_without_parts,
+    snapshots_without_detached_ranges,
 )
 from tests.simulation.planted.ranges import refused_from_the_commit_only, the_map_decides
 from tests.simulation.simulator.disaster import Disaster, without_waiting
@@ -84,7 +84,7 @@ def test_nothing_is_gained_while_the_loss_is_not_committed() -> None:
 
 
 @pytest.mark.parametrize(("slow", "ms"), [(["n3"], 1800), (["n2", "n3"], 300)])
-def test_members_that_get_the_part_late_gain_it_late(slow: list[str], ms: int) -> None:
+def test_members_that_get_the_detached_range_late_gain_it_late(slow: list[str], ms: int) -> None:
     """The slow members miss the commit of the loss. A majority waits for them only briefly."""
     stage = Move(flush_interval_ms=10)
     stage.lead("n1")
@@ -98,7 +98,7 @@ def test_members_that_get_the_part_late_gain_it_late(slow: list[str], ms: int) -
     assert stage.value() == b"first"
 
 
-def test_a_replica_whose_part_comes_after_all_needs_no_snapshot() -> None:
+def test_a_replica_whose_detached_range_comes_after_all_needs_no_snapshot() -> None:
     """A learner that kept waiting for a snapshot would never become a member."""
     stage = Move()
     stage.lead("n1")
@@ -114,7 +114,7 @@ def test_a_replica_whose_part_comes_after_all_needs_no_snapshot() -> None:
     assert not copy.log.needs_snapshot
 
 
-def test_a_member_keeps_the_part_until_it_has_taken_it() -> None:
+def test_a_member_keeps_the_detached_range_until_it_has_taken_it() -> None:
     """The member logs the gain and restarts after the move has ended."""
     stage = Move()
     stage.lead("n1")
@@ -128,11 +128,11 @@ def test_a_member_keeps_the_part_until_it_has_taken_it() -> None:
 
 
 @pytest.mark.slow
-def test_a_part_outlasts_all_disks_on_which_it_was_made() -> None:
+def test_a_detached_range_outlasts_all_disks_on_which_it_was_made() -> None:
     stage = Move(**SHORT_LOG)
     stage.is_lost = news_of_the_loss
     stage.order()
-    stage.until(lambda: len(stage.cluster.parts) == 3, "the parts")
+    stage.until(lambda: len(stage.cluster.detached_ranges) == 3, "the detached ranges")
     for node in stage.cluster.nodes:
         stage.trim()
         stage.faults.replace_disk(node)
@@ -152,7 +152,7 @@ def test_a_range_is_lost_while_a_learner_copies_its_group() -> None:
     stage.faults.replace_disk(node)
     stage.until(partial(stage.is_copying, node, "g1"), "the first chunk")
     stage.is_lost = news_of_the_loss
-    stage.until(lambda: bool(stage.cluster.parts), "the loss")
+    stage.until(lambda: bool(stage.cluster.detached_ranges), "the loss")
     assert not stage.is_member(node)
     stage.until(partial(stage.is_member, node), "the new member")
     stage.end()
@@ -171,7 +171,7 @@ def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
     stage = Move()
     stage.is_lost = news_of_the_loss
     stage.order()
-    stage.until(lambda: bool(stage.cluster.parts), "the loss")
+    stage.until(lambda: bool(stage.cluster.detached_ranges), "the loss")
     stage.order("g3")
     stage.rest(1000)
     stage.end("g3")
@@ -213,12 +213,12 @@ def recover_from_n3(stage: Move) -> None:
 
 
 @pytest.mark.slow
-def test_a_recovered_recipient_that_has_missed_the_gain_takes_its_part() -> None:
+def test_a_recovered_recipient_that_has_missed_the_gain_takes_its_detached_range() -> None:
     stage = Move()
     stage.lead("n1")
     stage.is_lost = entries_of("g2", "n3")
     stage.order()
-    stage.until(lambda: stage.is_in("g2") and len(stage.cluster.parts) == 1, "the gain")
+    stage.until(lambda: stage.is_in("g2") and len(stage.cluster.detached_ranges) == 1, "the gain")
     recover_from_n3(stage)
     assert stage.value() == b"first"
 
@@ -243,13 +243,13 @@ def test_a_recovered_donor_that_has_missed_the_loss_saves_its_records(monkeypatc
 
 @pytest.mark.slow
 def test_a_recovered_donor_that_has_missed_the_loss_takes_no_writes_of_the_shard() -> None:
-    """Such writes would be missing from the part that the recipient gains."""
+    """Such writes would be missing from the detached range that the recipient gains."""
     stage = Move()
     cluster, disaster = stage.cluster, Disaster(stage.cluster, stage.faults)
     stage.lead("n1")
     stage.is_lost = lambda to, f: entries_of("g1", "n3")(to, f) or news_of_the_loss(to, f)
     stage.order()
-    stage.until(lambda: len(cluster.parts) == 2, "the loss")
+    stage.until(lambda: len(cluster.detached_ranges) == 2, "the loss")
     with without_waiting:
         disaster.lose(cluster.nodes[:2])
         stage.is_lost = orders
@@ -310,21 +310,24 @@ def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
 
 
 to_and_fro = test_a_shard_moves_to_and_fro_with_its_requests_and_receipts
-late_part = test_members_that_get_the_part_late_gain_it_late
+detached_late = test_members_that_get_the_detached_range_late_gain_it_late
 unresolved = test_a_shard_moves_while_a_committed_transaction_is_not_resolved
 CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str]] = {
     refused_from_the_commit_only: (test_writes_go_on_while_their_shard_moves, "R11"),
     the_map_decides: (test_writes_go_on_while_their_shard_moves, "R11"),
-    part_before_the_commit: (test_nothing_is_gained_while_the_loss_is_not_committed, "H3"),
-    gain_without_the_part: (partial(late_part, ["n3"], 1800), "H5"),
-    gain_with_one_part: (partial(late_part, ["n2", "n3"], 300), "H5"),
-    parts_dropped_at_the_end: (test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
-    snapshots_without_parts: (test_a_part_outlasts_all_disks_on_which_it_was_made, "waiting for the end of the move"),
+    detached_before_the_commit: (test_nothing_is_gained_while_the_loss_is_not_committed, "H3"),
+    gain_without_the_rows: (partial(detached_late, ["n3"], 1800), "H5"),
+    gain_with_one_copy: (partial(detached_late, ["n2", "n3"], 300), "H5"),
+    detached_ranges_dropped_at_the_end: (test_a_member_keeps_the_detached_range_until_it_has_taken_it, "H7"),
+    snapshots_without_detached_ranges: (
+        test_a_detached_range_outlasts_all_disks_on_which_it_was_made,
+        "waiting for the end of the move",
+    ),
     snapshot_spans_a_handoff: (test_a_range_is_lost_while_a_learner_copies_its_group, "not what the log says"),
     donor_leaves_too_soon: (test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
     request_ids_stay_behind: (to_and_fro, "applied twice"),
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
-    ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
+    ended_before_the_gain: (partial(detached_late, ["n3"], 1800), "R11"),
     moved_again_during_a_handoff: (test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
     loss_does_not_wait_for_intents: (partial(unresolved, "s3"), "half of a transaction"),
     loss_does_not_wait_for_decisions: (partial(unresolved, "s2"), "half of a transaction"),

@@ -55,7 +55,7 @@ def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
 
 
 def buffer_across_a_gain(patch: pytest.MonkeyPatch) -> None:
-    """The buffer claims to have the changes that came with a part."""
+    """The buffer claims to have the changes that came with a detached range."""
     honest = Recent.restart
     patch.setattr(Recent, "restart", lambda self, at: None if self.until_ns else honest(self, at))
     patch.setattr(

@@ -39,7 +39,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.logged import LoggedBatch, purges_in, seqs_taken
-from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_part
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_detached
 from bus_kv.protocol.sql import Scan
 from nodes.storage.state.file import STATE_NAME, _create
 from nodes.storage.state.layout import EMPTY_SCOPE
@@ -214,7 +214,7 @@ class State:
     ) -> list[list[Any]]:
         """Return the tables in which a view is read."""
         with self.cursor() as cursor:
-            scans = Scans(cursor, [id for id in self.store.marks() if not is_part(id)])
+            scans = Scans(cursor, [id for id in self.store.marks() if not is_detached(id)])
             scan = scan_of(view, columns, conditions, dict.fromkeys(scans.ranges, shards), visible)
             return [rows.to_pylist() for rows in scans.read(scan)]
 
@@ -403,7 +403,7 @@ def transfer(
     chunk_bytes: int = CHUNK_BYTES,
     name: str = "g1",
 ) -> int:
-    """Copy a group or a part as it is at `mark`. Return the number of chunks."""
+    """Copy a group or a detached range as it is at `mark`. Return the number of chunks."""
     target.ask(Load(name, "", b"", ranges=mark.ranges))
     cursor, chunks, last = None, 0, (mark.epoch, mark.last)
     while chunks == 0 or cursor is not None:

@@ -32,7 +32,7 @@ ToNode: TypeAlias = (
     | replication.RolledBack
     | snapshot.FetchChunk
     | shards.ChangeRanges
-    | shards.AwaitPart
+    | shards.AwaitDetached
     | shards.CountKeys
     | shards.FindMiddle
     | cut.Drain

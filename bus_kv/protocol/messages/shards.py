@@ -1,4 +1,4 @@
-"""A coordinator's requests about shards. It sends all of them to a group's primary, except `AwaitPart`."""
+"""A coordinator's requests about shards. It sends all of them to a group's primary, except `AwaitDetached`."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class ChangeRanges(NodeRequest[RangesChanged], tag="ranges"):
     change: RangesChange
 
 
-class PartStored(Message, tag="part"):
+class DetachedStored(Message, tag="part"):
     handed: Handoff
-    """The handoff, with the epoch of the loss that has made the part."""
+    """The handoff, with the epoch of the loss that has made the detached range."""
 
 
-class AwaitPart(NodeRequest[PartStored], tag="part"):
-    """Asks a node to reply once it has the part of this handoff, which it needs to log the gain (H4).
+class AwaitDetached(NodeRequest[DetachedStored], tag="part"):
+    """Asks a node to reply once it has the detached range of this handoff, which it needs to log the gain (H4).
 
     The node refuses after half a second.
     """

@@ -49,17 +49,17 @@ class SnapshotChunk(Message, tag="chunk"):
     place: ChunkCursor | None
     """The start of the next chunk; None after the last."""
     parts: list[Text]
-    """Parts that the group has handed over and the source still stores."""
+    """Detached ranges that the group has handed over and the source still stores."""
 
 
 class FetchChunk(FromReplica[SnapshotChunk | Trimmed], tag="snapshot"):
-    """A learner asks the primary for the next chunk. `Trimmed` means that the part is gone."""
+    """A learner asks the primary for the next chunk. `Trimmed` means that the detached range is gone."""
 
     incarnation: Text
     """The primary's disk."""
     last: Position | None
     """The position of the first chunk's watermark. Later writes are omitted, because they follow in the log."""
     part: Text
-    """The part to fetch; empty for the group itself."""
+    """The detached range ("part" on the wire) to fetch; empty for the group itself."""
     place: ChunkCursor | None
     """None for the first chunk."""

@@ -33,7 +33,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Watermark, watermark_of
 from bus_kv.protocol.format import FORMAT
-from bus_kv.protocol.ranges import Ranges, is_part
+from bus_kv.protocol.ranges import Ranges, is_detached
 from bus_kv.protocol.sql import SANDBOX
 from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.log import DiskError, DiskFull
@@ -148,7 +148,7 @@ class StateFile:
                 self._reload()
                 for name, mark in self.marks.items():
                     if not mark.last:  # an incomplete snapshot
-                        (self.drop if is_part(name) else self.clear)(name)
+                        (self.drop if is_detached(name) else self.clear)(name)
                 listed = "SELECT value::BIGINT FROM state.meta WHERE name = 'listed_lot'"
                 last_lot = scalar(self._instance, f"SELECT greatest(max(lot), ({listed})) FROM state.lots")
                 self.lots = count((last_lot or 0) + 1)

@@ -310,21 +310,21 @@ class FlushWriter:
     def _change(self, flush: Flush, records: str | None) -> LayoutChange:
         """Return the layout and watermarks after a flush. Its rows must be written already."""
         layout, group, mark, marks = self._file.layout, flush.group, flush.mark, {}
-        part = mark.handed.part
+        detached = mark.handed.detached_name
         if flush.recount:
             mark = self._counted(mark, records, "true")
         if flush.lost or flush.gives:
             lost = self._counted(mark, records, within(flush.lost))
             mark = _plus(mark, -lost.keys, -lost.data_bytes)
             if flush.gives:
-                marks[part] = replace(lost, ranges=mark.handed.ranges, held=b"")
-                layout = layout.given(group, flush.lost, part, (mark.epoch, mark.last))
+                marks[detached] = replace(lost, ranges=mark.handed.ranges, held=b"")
+                layout = layout.given(group, flush.lost, detached, (mark.epoch, mark.last))
             else:
                 layout = layout.lost(group, flush.lost)
         if flush.takes:
-            taken = self._file.marks[part]
+            taken = self._file.marks[detached]
             mark = _plus(mark, taken.keys, taken.data_bytes)
-            layout = layout.taken(group, part, (taken.epoch, taken.last))
+            layout = layout.taken(group, detached, (taken.epoch, taken.last))
         return LayoutChange(layout, {group: mark, **marks})
 
     def _counted(self, mark: Watermark, records: str | None, condition: str) -> Watermark:

@@ -1,8 +1,8 @@
 """The layout maps rows to their owners. A handoff changes the layout and moves no rows.
 
-An *owner* is a group or a part. A *space* is a kv table with the history of its keys. Within a space a token has one
-owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one node lag independently, so
-two owners may have the same token in different spaces.
+An *owner* is a group or a detached range. A *space* is a kv table with the history of its keys. Within a space a token
+has one owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one node lag
+independently, so two owners may have the same token in different spaces.
 
 Requests belong to no key. They are stored under the number of the owner that wrote them, and its heirs refer to
 them. A client's *floor* is its highest request number that retention has deleted.
@@ -17,7 +17,7 @@ from functools import cached_property
 import cbor2
 
 from bus_kv.protocol.codec import Position
-from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_part
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_detached
 from nodes.storage.schema import within
 
 SPARE_SPACES = 2
@@ -128,7 +128,7 @@ class Layout:
         usable.sort(key=lambda space: bool(self.dead[space] & ranges))
         if own := [space for space in usable if space in self.owners[name].spaces]:
             return own[0]
-        groups = sum(not is_part(other) for other in self.owners)
+        groups = sum(not is_detached(other) for other in self.owners)
         if usable and self.dead[usable[0]] & ranges:
             is_reused = len(self.owned) >= groups + SPARE_SPACES
         else:
@@ -156,15 +156,15 @@ class Layout:
         layout, spaces = self._cut(name, ranges)
         return replace(layout, dead=_merged(self.dead, spaces))
 
-    def given(self, name: str, ranges: Ranges, part: str, last: Position) -> Layout:
-        layout, spaces = self.cleared(part)._cut(name, ranges)
-        heir = _heir(layout.owners[part], self.owners[name], spaces, last)
-        return layout.with_owner(part, heir)
+    def given(self, name: str, ranges: Ranges, detached: str, last: Position) -> Layout:
+        layout, spaces = self.cleared(detached)._cut(name, ranges)
+        heir = _heir(layout.owners[detached], self.owners[name], spaces, last)
+        return layout.with_owner(detached, heir)
 
-    def taken(self, name: str, part: str, last: Position) -> Layout:
-        recipient, given = self.owners[name], self.owners[part]
+    def taken(self, name: str, detached: str, last: Position) -> Layout:
+        recipient, given = self.owners[name], self.owners[detached]
         assert not recipient.ranges & given.ranges, "H5: a log gains only what it does not have"
-        return self._without(part).with_owner(name, _heir(recipient, given, given.spaces, last))
+        return self._without(detached).with_owner(name, _heir(recipient, given, given.spaces, last))
 
     def purged(self, space: int, ranges: Ranges) -> Layout:
         """Mark dead tokens as free. Remove the space if it has no owners."""

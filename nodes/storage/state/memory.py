@@ -1,8 +1,8 @@
 """The memory limit of DuckDB.
 
 It follows a plan, which the node makes from its keys (nodes/memory.py). The plan is an estimate, and knows neither dead
-rows nor parts. If DuckDB runs out of memory all the same, the limit is raised: a node that cannot flush could not even
-delete keys.
+rows nor detached ranges. If DuckDB runs out of memory all the same, the limit is raised: a node that cannot flush could
+not even delete keys.
 """
 
 from __future__ import annotations

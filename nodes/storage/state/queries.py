@@ -17,7 +17,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core import disk
 from bus_kv.knobs import KEY_BYTES_MAX, LISTED_CLIENTS_MAX, NUMBER_MAX
-from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_detached, keyspace_in, token_range
 from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
@@ -138,9 +138,9 @@ class Reader:
                 return query.answer(clients_of(self._cursor, self._holding))
             case disk.SnapshotRead():
                 mark = self.file.marks.get(query.group, disk.Watermark())
-                if is_part(query.group) and not (mark.last and self._holding.number):
-                    # The part was taken or dropped, or is not complete yet.
-                    return query.answer(unreadable(f"it has no part {query.group}; restart the snapshot"))
+                if is_detached(query.group) and not (mark.last and self._holding.number):
+                    # The detached range was taken or dropped, or is not complete yet.
+                    return query.answer(unreadable(f"it has no detached range {query.group}; restart the snapshot"))
                 with transaction(self._cursor, read_only=True):
                     return query.answer(self._chunks.read(self._holding, query))
             case disk.Export():

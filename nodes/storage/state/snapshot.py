@@ -1,4 +1,4 @@
-"""Reads the snapshot of a group or a part in chunks, and decodes the chunks on the receiving node.
+"""Reads the snapshot of a group or a detached range in chunks, and decodes the chunks on the receiving node.
 
 A chunk is a compressed Arrow IPC stream without the columns that are local to one file. Each table is read in
 *sections* of consecutive versions. Rows are appended in about that order, so DuckDB skips all other row groups. A

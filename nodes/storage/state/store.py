@@ -30,7 +30,7 @@ from bus_kv.core.counters import Durations
 from bus_kv.core.machine import Checkpointed, Event, FlushStalled, MaintenanceFailed, ReadFailed
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
-from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_detached
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
 from nodes.memory import Budget
@@ -155,7 +155,7 @@ class StateStore:
         self._urgent_until_ns = 0
         self._maintained_ns = self._clock.now_ns()
         self._taken_clients: dict[str, disk.Clients] = {}
-        """Clients of the last part taken. A retried flush needs them after the part is gone."""
+        """Clients of the last detached range taken. A retried flush needs them after the detached range is gone."""
         self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
         self._flushes = SimpleQueue[disk.StateWrite | None]()
@@ -184,21 +184,21 @@ class StateStore:
     # ---- recovery, before `start` ----
 
     def marks(self) -> dict[str, disk.Watermark]:
-        """Return the watermark of each group and part."""
+        """Return the watermark of each group and detached range."""
         return dict(self._file.marks)
 
     def keep_only(self, groups: set[str]) -> None:
-        """Drop all other groups. Parts are kept. Raises DiskError."""
+        """Drop all other groups. Detached ranges are kept. Raises DiskError."""
         with disk_errors(self.path):
             for group in sorted(self._file.marks.keys() - groups):
-                if not is_part(group):
+                if not is_detached(group):
                     self._file.drop(group)
 
     def clients(self) -> dict[str, disk.Clients]:
         """Return the highest known request number of each client, by group. Raises DiskError."""
         with disk_errors(self.path), self._file.cursor() as cursor:
             scopes = self._file.scopes.items()
-            return {id: clients_of(cursor, own) for id, own in scopes if not is_part(id)}
+            return {id: clients_of(cursor, own) for id, own in scopes if not is_detached(id)}
 
     # ---- the interface of the running store ----
 
@@ -406,24 +406,26 @@ class StateStore:
             self._writer.load(load)
 
     def _flush(self, flush: disk.Flush) -> disk.Flushed:
-        file, group, part = self._file, flush.group, flush.mark.handed.part
+        file, group, detached = self._file, flush.group, flush.mark.handed.detached_name
         if group not in file.marks:
             file.clear(group)
         if file.marks[group].last < flush.mark.last:  # otherwise a failed attempt was durable
             self._prepare(flush)
             self._flushed_bytes += self._writer.write(flush)
-        clients = self._taken_clients[part] if flush.takes else ()
-        return disk.Flushed(file.marks[group], file.marks[part] if flush.gives else None, clients)
+        clients = self._taken_clients[detached] if flush.takes else ()
+        return disk.Flushed(file.marks[group], file.marks[detached] if flush.gives else None, clients)
 
     def _prepare(self, flush: disk.Flush) -> None:
-        """Read the clients of a part that the flush takes, and assign a space to its other new ranges."""
+        """Read the clients of a detached range that the flush takes, and assign a space to its other new ranges."""
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
-            assert file.marks.get(handed.part, disk.Watermark()).last, "H5: the recipient has the whole part"
+            assert file.marks.get(handed.detached_name, disk.Watermark()).last, (
+                "H5: the recipient has the whole detached range"
+            )
             ranges -= handed.ranges
             with file.cursor() as cursor:
-                self._taken_clients = {handed.part: clients_of(cursor, file.scopes[handed.part])}
+                self._taken_clients = {handed.detached_name: clients_of(cursor, file.scopes[handed.detached_name])}
         if ranges != own:
             self._gain(flush.group, ranges - own)
 
@@ -594,7 +596,7 @@ class StateStore:
             self._checkpoint_due_ns = ended_ns + self._checkpoint_interval_ns
             self._checkpoint_again_ns = ended_ns + CHECKPOINT_PAUSE * (ended_ns - began_ns)
             marks = self._file.marks.items()
-            self._on_event(Checkpointed({id: mark.last for id, mark in marks if not is_part(id)}))
+            self._on_event(Checkpointed({id: mark.last for id, mark in marks if not is_detached(id)}))
             return
         self._checkpoint_retry_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
 

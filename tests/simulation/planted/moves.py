@@ -13,7 +13,7 @@ from coordinator import view as cluster_view
 from coordinator.shards import handoff, ranges
 from nodes.groups import snapshot
 from nodes.groups.handoff import Handoffs
-from nodes.kv.ownership import part_gained_by
+from nodes.kv.ownership import detached_gained_by
 from nodes.kv.store import Store
 
 if TYPE_CHECKING:
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from nodes.replica import Replica
 
 
-def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replica makes the part when the loss enters its log."""
+def detached_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica makes the detached range when the loss enters its log."""
     change_ranges, is_ready_for = Store.change_ranges, Store.is_ready_for
 
     def give(self: Store, change: RangesChange) -> None:
@@ -48,31 +48,31 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Store, "is_ready_for", as_follower)
 
 
-def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower logs a gain and treats a missing part as empty."""
+def gain_without_the_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower logs a gain and treats a missing detached range as empty."""
 
     def is_ready_for(self: Store, entry: LogEntry) -> bool:
-        if name := part_gained_by(entry):
+        if name := detached_gained_by(entry):
             handed = checked_change(entry.records[0].header).handoff
-            self._parts.setdefault(name, Watermark(lineage=((1, 1),), handed=handed))
+            self._detached_ranges.setdefault(name, Watermark(lineage=((1, 1),), handed=handed))
         return True
 
     monkeypatch.setattr(Store, "is_ready_for", is_ready_for)
 
 
-def gain_with_one_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower gains without the part, and the coordinator waits only for the primary's part."""
-    gain_without_the_part(monkeypatch)
-    monkeypatch.setattr(cluster_view.HandoffProgress, "may_gain", cluster_view.HandoffProgress.part_for)
+def gain_with_one_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower gains without the detached range, and the coordinator waits only for the primary's detached range."""
+    gain_without_the_rows(monkeypatch)
+    monkeypatch.setattr(cluster_view.HandoffProgress, "may_gain", cluster_view.HandoffProgress.detached_for)
 
 
-def parts_dropped_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node drops a part as soon as the map says that the move has ended."""
+def detached_ranges_dropped_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node drops a detached range as soon as the map says that the move has ended."""
     monkeypatch.setattr(Handoffs, "_is_needed", lambda *_: False)
 
 
-def snapshots_without_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot, "is_part", lambda name: False)
+def snapshots_without_detached_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "is_detached", lambda name: False)
 
 
 def snapshot_spans_a_handoff(monkeypatch: pytest.MonkeyPatch) -> None:

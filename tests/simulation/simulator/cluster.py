@@ -351,14 +351,14 @@ class Cluster:
         return is_whole and all(self._is_balanced(m) for m in machines)
 
     @property
-    def parts(self) -> list[tuple[str, str]]:
-        """(node, name) of the parts on running nodes, except those of dismissed replicas, which are kept for a
-        while."""
+    def detached_ranges(self) -> list[tuple[str, str]]:
+        """(node, name) of the detached ranges on running nodes, except those of dismissed replicas, which are kept for
+        a while."""
         disks = {node.name: node.disk for node in self.nodes if node.disk and node.alive}
         return [
             (node, name)
             for node, disk in disks.items()
-            for name, mark in disk.state.parts.items()
+            for name, mark in disk.state.detached_ranges.items()
             if not self._is_dismissed(node, mark.handed.recipient)
         ]
 
@@ -503,9 +503,9 @@ def _restore(machine: NodeMachine, disk: Disk) -> None:
     machine.amnesia.update(disk.amnesia)
     if disk.map is not None:
         machine.restore_map(disk.map)
-    if disk.lacks_part(disk.state.marks):
-        raise Violation(f"H7: {machine.config.id} cannot start: its log gains a part that is gone")
-    machine.parts.update(disk.state.parts)
+    if disk.lacks_detached_range(disk.state.marks):
+        raise Violation(f"H7: {machine.config.id} cannot start: its log gains a detached range that is gone")
+    machine.detached_ranges.update(disk.state.detached_ranges)
     for row in disk.replicas.values():
         state = disk.state.group(row.group)
         replica = machine.membership.restore(row, Recovered(state.mark, [*state.clients.items()]))

@@ -152,7 +152,7 @@ _DESCRIBE: dict[Any, Any] = {
     "notices": _notices,
     "seal": _seal,
     "ranges": _ranges,
-    "part": lambda f: f"it has part {f['handed'][0]}" if "handed" in f else f"part {f['number']}?",
+    "part": lambda f: f"it has detached range {f['handed'][0]}" if "handed" in f else f"detached range {f['number']}?",
     "sealed": lambda f: (
         f"sealed epoch {f['epoch']}, the log ends at {_position(f['last'])}"
         + (f", {f['lease_rest_ms']} ms of a read lease are left" if "lease_rest_ms" in f else "")

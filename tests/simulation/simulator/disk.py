@@ -13,8 +13,8 @@ from bus_kv.core.disk import DiscardedRead, LogPage, Trim, Truncation, Watermark
 from bus_kv.core.machine import AppendCompleted, AppendStalled
 from bus_kv.protocol.amnesia import AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.ranges import is_part
-from nodes.groups.handoff import lacks_part
+from bus_kv.protocol.ranges import is_detached
+from nodes.groups.handoff import lacks_detached_range
 from nodes.storage.note import LogNote
 from tests.simulation.simulator.describe import describe_append
 from tests.simulation.simulator.state import State
@@ -229,7 +229,7 @@ class Disk:
 
     def can_replay(self, marks: dict[str, Watermark]) -> bool:
         """Return whether the log can be replayed from these watermarks."""
-        if not all(map(is_part, marks.keys() - self.replicas.keys())):
+        if not all(map(is_detached, marks.keys() - self.replicas.keys())):
             return False
         for row in self.replicas.values():
             mark, entries = marks.get(row.group, Watermark()), self.entries.get(row.group, [])
@@ -241,12 +241,12 @@ class Disk:
             start = decode_entry(after[0].body).previous[1] if after else end
             if last != start:
                 return False
-        return not self.lacks_part(marks)
+        return not self.lacks_detached_range(marks)
 
-    def lacks_part(self, marks: dict[str, Watermark]) -> bool:
-        """Return whether the log after these watermarks gains a part that the watermarks lack."""
+    def lacks_detached_range(self, marks: dict[str, Watermark]) -> bool:
+        """Return whether the log after these watermarks gains a detached range that the watermarks lack."""
         rows = [row for own in self.entries.values() for row in own]
-        return lacks_part([r for r in rows if r.last > marks.get(r.group, Watermark()).last], marks)
+        return lacks_detached_range([r for r in rows if r.last > marks.get(r.group, Watermark()).last], marks)
 
     def crash(self) -> None:
         """Keep or drop the transaction in flight, and drop all queued work."""

@@ -1,4 +1,4 @@
-"""Replays the logs of all groups into one history. The history of a key moves between groups with its part."""
+"""Replays the logs of all groups into one history. The history of a key moves between groups in a handoff."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Logged(history.Logged):
         return self.gained_seq or self.version[1]
 
 
-class Part(NamedTuple):
+class DetachedRange(NamedTuple):
     history: list[Logged]
     expiring: dict[bytes, tuple[Version, int]]
     committed_ns: int
@@ -71,8 +71,8 @@ class Logs:
         self.deleted = NO_TOKENS
         """All tokens that were ever deleted."""
         self.deletions = self.handoffs = 0
-        self.parts: dict[Handoff, Part] = {}
-        """Parts that a donor has lost and no recipient has gained yet."""
+        self.detached_ranges: dict[Handoff, DetachedRange] = {}
+        """Detached ranges that a donor has lost and no recipient has gained yet."""
         self.groups = {
             name: Replay(self, cluster.log(LogEnd(name[0], *end), self._entries)) for name, end in cluster.ends.items()
         }
@@ -108,27 +108,27 @@ class Logs:
         if self.cluster.store.recovered:
             return
         taken = [own.claimed for own in self.groups.values() if own is not recipient]
-        for other in taken + [handed.ranges for handed in self.parts]:
+        for other in taken + [handed.ranges for handed in self.detached_ranges]:
             if both := ranges & other & self.cluster.used_tokens:
                 raise Violation(f"H8: {recipient.rows[0].group} gains {both}, which is another group's")
 
-    def take(self, handed: Handoff, entry: LogEntry, committed_ns: int) -> Part:
+    def take(self, handed: Handoff, entry: LogEntry, committed_ns: int) -> DetachedRange:
         if entry.epoch <= handed.epoch:
             raise Violation(f"H5: versions do not grow: {handed} is gained in epoch {entry.epoch}")
-        if handed not in self.parts and self.cluster.store.recovered:
+        if handed not in self.detached_ranges and self.cluster.store.recovered:
             self._follow_abandoned(handed)
-        part = self.parts.pop(handed, None)
-        if part is None or part.committed_ns > committed_ns:
+        detached = self.detached_ranges.pop(handed, None)
+        if detached is None or detached.committed_ns > committed_ns:
             raise Violation(f"H3: two groups serve a key: {handed} is gained, and was not lost")
         self.handoffs += 1
-        return part
+        return detached
 
     def _follow_abandoned(self, handed: Handoff) -> None:
         """Replay the abandoned log of a donor that was recovered from a replica without the loss."""
         end = max(end for end in self._entries if end.epoch == handed.epoch)
         replay = Replay(self, self.cluster.log(end, self._entries))
         for row in replay.rows:
-            if handed not in self.parts:
+            if handed not in self.detached_ranges:
                 replay.follow(row)
 
 
@@ -138,7 +138,7 @@ class Replay:
     def __init__(self, logs: Logs, rows: list[EntryRow]) -> None:
         self.rows, self._logs, self._ended = rows, logs, logs.ended
         self.log: list[Logged] = []
-        """Operations that the group's replicas applied. A part that was handed over appears as a loss."""
+        """Operations that the group's replicas applied. A detached range that was handed over appears as a loss."""
         self.history: list[Logged] = []
         """Operations on the `claimed` tokens, whichever group wrote them."""
         self.ranges = self.claimed = NO_TOKENS
@@ -193,8 +193,8 @@ class Replay:
         self._held = LockTable(without(self._held.encode(), lost))
 
     def _losses(self, lost: Ranges, version: Version) -> list[Logged]:
-        parts = [part for _, part in self._held.intents.values()]
-        held = [pair for part in parts for pair in zip(part.keys, part.values, strict=False)]
+        batches = [batch for _, batch in self._held.intents.values()]
+        held = [pair for batch in batches for pair in zip(batch.keys, batch.values, strict=False)]
         loss = Logged(version, "loss", b"", None)
         return [
             replace(loss, key=key, dropped=tuple(value for own, value in held if own == key))
@@ -208,14 +208,14 @@ class Replay:
         has = handed.ranges.has
         history = [op for op in self.history if has(op.key)]
         expiring = {key: own for key, own in self._expiring.items() if has(key)}
-        self._logs.parts[handed] = Part(history, expiring, committed_ns)
+        self._logs.detached_ranges[handed] = DetachedRange(history, expiring, committed_ns)
         self.history = [op for op in self.history if not has(op.key)]
         self.claimed -= handed.ranges
 
-    def _take(self, part: Part, ranges: Ranges, seq: int) -> None:
-        self.history = [op for op in self.history if not ranges.has(op.key)] + part.history
-        self.log += [replace(op, gained_seq=seq) for op in part.history]
-        self._expiring |= part.expiring
+    def _take(self, detached: DetachedRange, ranges: Ranges, seq: int) -> None:
+        self.history = [op for op in self.history if not ranges.has(op.key)] + detached.history
+        self.log += [replace(op, gained_seq=seq) for op in detached.history]
+        self._expiring |= detached.expiring
 
     def _check_expiries(self, logged: LoggedBatch, committed_ns: int) -> None:
         for key, record in logged_writes(logged).items():

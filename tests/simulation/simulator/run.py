@@ -48,7 +48,7 @@ WAITS = (
     (admin, "WAIT_NS"),
     (cluster_view, "ALL_MEMBERS_NS"),
     (cluster_view, "OVERDUE_NS"),
-    (handoffs, "PART_WAIT_NS"),
+    (handoffs, "DETACHED_WAIT_NS"),
     (follower, "BLOCKED_NS_MAX"),
     (upgrade, "LISTEN_NS"),
     (witness, "PAUSE_NS"),
@@ -231,9 +231,11 @@ def _comes_to_rest(cluster: Cluster, clients: list[Workload | Transactions]) -> 
     world = cluster.world
     end_ns = world.now_ns + LIVENESS_NS
     world.run_until(end_ns, done=lambda: all(node.alive for node in cluster.nodes))
-    world.poll_until(end_ns, lambda: not any(c.open for c in clients) and cluster.is_at_rest and not cluster.parts)
-    if cluster.parts or not cluster.is_at_rest:
-        left = f"{describe_map(cluster.map())}; parts {cluster.parts}"
+    world.poll_until(
+        end_ns, lambda: not any(c.open for c in clients) and cluster.is_at_rest and not cluster.detached_ranges
+    )
+    if cluster.detached_ranges or not cluster.is_at_rest:
+        left = f"{describe_map(cluster.map())}; detached ranges {cluster.detached_ranges}"
         raise Violation(f"liveness: not at rest after healing: {left}")
     before = cluster.epochs(), cluster.map().shards
     world.run_until(world.now_ns + STABLE_NS // cluster.shape.haste)
@@ -255,8 +257,8 @@ def check_groups(cluster: Cluster) -> Logs:
             _check_member(cluster, member.node, group.id, replay)
         if not (shards or any(was.group == group.id for was in map.was)):
             raise Violation(f"H9: group {group.id} is left without any use")
-    if any(h.ranges & cluster.used_tokens for h in logs.parts) and not cluster.store.recovered:
-        raise Violation(f"H6: no group has gained {[*logs.parts]}")
+    if any(h.ranges & cluster.used_tokens for h in logs.detached_ranges) and not cluster.store.recovered:
+        raise Violation(f"H6: no group has gained {[*logs.detached_ranges]}")
     checkers.raise_first(check_exactly_once(logs.log))
     return logs
 

@@ -37,7 +37,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.logged import logged_refreshes, seqs_taken
 from bus_kv.protocol.operations import KIND_NAMES
-from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
+from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_detached, key_in, keyspace_in
 from nodes.kv.dedup import FirstResult, Run, run_of
 from nodes.kv.table import extend
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -71,7 +71,7 @@ def stored_runs(logged: LoggedBatch) -> list[tuple[str, Run]]:
 
 
 class Group:
-    """The state of one group or one part."""
+    """The state of one group or one detached range."""
 
     def __init__(self) -> None:
         self.mark = Watermark()
@@ -88,16 +88,16 @@ class Group:
         self._loading = ALL_TOKENS
         self._walk: tuple[int, Ranges, dict[bytes, Record]] = (1, Ranges(), {})
 
-    def apply(self, flush: Flush, part: Group | None = None) -> Flushed:
-        """Apply a flush and return its result. A donor's flush fills `part`, and a recipient's empties it."""
+    def apply(self, flush: Flush, detached: Group | None = None) -> Flushed:
+        """Apply a flush and return its result. A donor's flush fills `detached`, and a recipient's empties it."""
         if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
             raise Violation(f"R11: group {flush.group} has written a key that it does not have")
         self.mark = flush.mark
         for logged in flush.imports:
             self._import(logged)
         self._write(flush)
-        given = self._give(part or Group()) if flush.gives else None
-        clients = self._take(part or Group()) if flush.takes else ()
+        given = self._give(detached or Group()) if flush.gives else None
+        clients = self._take(detached or Group()) if flush.takes else ()
         if flush.lost:
             self._count(-1, *self._sizes(flush.lost))
             self.delete_ranges(flush.lost)
@@ -112,24 +112,24 @@ class Group:
                 self._add_rows([(token, (0, (row["value"], logged.epoch, seq, row["expires_at"] or None)))])
                 self._count(1, 1, len(row["key"]) + len(row["value"]))
 
-    def _give(self, part: Group) -> Watermark:
+    def _give(self, detached: Group) -> Watermark:
         ranges = self.mark.handed.ranges
-        part.clear()
-        part._add(self)
-        part.delete_ranges(ALL_TOKENS - ranges)
+        detached.clear()
+        detached._add(self)
+        detached.delete_ranges(ALL_TOKENS - ranges)
         keys, size = self._sizes(ranges)
-        part.mark = replace(self.mark, ranges=ranges, keys=keys, data_bytes=size, held=b"")
-        return part.mark
+        detached.mark = replace(self.mark, ranges=ranges, keys=keys, data_bytes=size, held=b"")
+        return detached.mark
 
-    def _take(self, part: Group) -> list[tuple[str, int]]:
-        if not part.mark.last:
-            raise Violation(f"H5: {self.mark.handed} is gained without its part")
-        if any(map(part.mark.ranges.has, self.rows)):
+    def _take(self, detached: Group) -> list[tuple[str, int]]:
+        if not detached.mark.last:
+            raise Violation(f"H5: {self.mark.handed} is gained without its detached range")
+        if any(map(detached.mark.ranges.has, self.rows)):
             raise Violation(f"H5: {self.mark.handed} is gained over rows of the recipient")
-        self._add(part)
-        self._count(1, part.mark.keys, part.mark.data_bytes)
-        clients = [*part.clients.items()]
-        part.clear()
+        self._add(detached)
+        self._count(1, detached.mark.keys, detached.mark.data_bytes)
+        clients = [*detached.clients.items()]
+        detached.clear()
         return clients
 
     def _add(self, other: Group) -> None:
@@ -144,7 +144,7 @@ class Group:
             self.rows[key] = (self.positions, record)
 
     def _add_requests(self, requests: list[tuple[str, Run]]) -> None:
-        """A returning part brings requests that the group already has."""
+        """A returning detached range brings requests that the group already has."""
         known = {(run.epoch, run.first, c, run.numbers[0]) for c, run in self.requests}
         self._keep_requests([(c, run) for c, run in requests if (run.epoch, run.first, c, run.numbers[0]) not in known])
 
@@ -332,8 +332,8 @@ class State:
         return _marks(self.groups)
 
     @property
-    def parts(self) -> dict[str, Watermark]:
-        return {name: mark for name, mark in self.marks.items() if is_part(name)}
+    def detached_ranges(self) -> dict[str, Watermark]:
+        return {name: mark for name, mark in self.marks.items() if is_detached(name)}
 
     def submit(self, effect: StateWrite | PointQuery) -> None:
         life = self._life
@@ -349,8 +349,8 @@ class State:
         def look() -> None:
             if life != self._life:
                 return
-            if is_part(name) and name not in self.parts:
-                reply = effect.answer(Failed("no such part"))
+            if is_detached(name) and name not in self.detached_ranges:
+                reply = effect.answer(Failed("no such detached range"))
             else:
                 reply = self.group(name).answer(effect)
                 if self._random.random() < 0.002:
@@ -417,14 +417,14 @@ class State:
 
     def _drop_remains(self) -> None:
         for id, group in self.groups.items():
-            if not (group.mark.last and (is_part(id) or id in self._disk.replicas)):
+            if not (group.mark.last and (is_detached(id) or id in self._disk.replicas)):
                 group.clear()  # an incomplete snapshot, or a deleted group
 
     def _write(self, effect: StateWrite) -> Answered:
         group = self.group(effect.group)
         if isinstance(effect, Flush):
-            part = self.group(effect.mark.handed.part) if effect.gives or effect.takes else None
-            return effect.answer(group.apply(effect, part))
+            detached = self.group(effect.mark.handed.detached_name) if effect.gives or effect.takes else None
+            return effect.answer(group.apply(effect, detached))
         if isinstance(effect, Drop):
             group.clear()
         else:

@@ -12,7 +12,7 @@ from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.events import OperationRecord, decode_operation
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
-from bus_kv.protocol.messages.shards import AwaitPart, ChangeRanges, PartStored, RangesChanged
+from bus_kv.protocol.messages.shards import AwaitDetached, ChangeRanges, DetachedStored, RangesChanged
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, checked_change
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
 from coordinator.admin.operations import Operations
@@ -39,9 +39,9 @@ class Moving(Cluster):
         super().__init__(*records or (LEFT, RIGHT))
         nodes = {f"n{i}": a_node(f"n{i}") for i in range(1, 7)}
         self.map, self.now_ns = replace(self.map, nodes=nodes), 0
-        self.parts: dict[tuple[str, int], Handoff] = {}
+        self.detached_ranges: dict[tuple[str, int], Handoff] = {}
         self.slow: set[str] = set()
-        """Nodes that fail to create the part."""
+        """Nodes that fail to create the detached range."""
         self.gains: list[Group] = []
         self.operations, self.events = Operations(), list[OperationRecord]()
         self._beat()
@@ -62,9 +62,9 @@ class Moving(Cluster):
         ]
         self.view.beats = {id: Heartbeat(id, "i", (1, "r"), groups=reports) for id in self.map.nodes}
 
-    def _answer(self, node: str, request: AwaitPart | ChangeRanges) -> Handoff | None:
-        if isinstance(request, AwaitPart):
-            return self.parts.get((node, request.number))
+    def _answer(self, node: str, request: AwaitDetached | ChangeRanges) -> Handoff | None:
+        if isinstance(request, AwaitDetached):
+            return self.detached_ranges.get((node, request.number))
         group = self.map.groups[request.group]
         _, lose, gain, handed = checked_change(request.change)
         if handed.number <= self.handed.get(group.id, NO_HANDOFF).number:
@@ -72,9 +72,9 @@ class Moving(Cluster):
         nodes = {member.node for member in group.members} - self.view.down
         if lose:
             handed = handed._replace(epoch=group.epoch)
-            self.parts |= {(id, handed.number): handed for id in nodes - self.slow}
+            self.detached_ranges |= {(id, handed.number): handed for id in nodes - self.slow}
         else:
-            holders = [id for id in nodes if (id, handed.number) in self.parts]
+            holders = [id for id in nodes if (id, handed.number) in self.detached_ranges]
             assert node in holders, "H4"
             assert len(holders) >= group.quorum, "H4"
             assert group.epoch > handed.epoch, "H5"
@@ -98,7 +98,11 @@ class Moving(Cluster):
             if (handed := self._answer(node, request)) is None:
                 then(Refused())
             else:
-                then(PartStored(handed) if isinstance(request, AwaitPart) else RangesChanged(0, NO_TOKENS, handed))
+                then(
+                    DetachedStored(handed)
+                    if isinstance(request, AwaitDetached)
+                    else RangesChanged(0, NO_TOKENS, handed)
+                )
 
     def settle(self) -> None:
         for _ in range(80):
@@ -200,7 +204,7 @@ def test_a_gain_waits_for_all_members_but_not_for_long() -> None:
 
 
 @pytest.mark.parametrize("nodes", ["n4 n1 n2", "n1 n4 n5", "n4 n5 n6"])
-def test_a_recipient_whose_members_lack_the_part_gets_others(nodes: str) -> None:
+def test_a_recipient_whose_members_lack_the_detached_range_gets_others(nodes: str) -> None:
     cluster = Moving()
     cluster.lose()
     cluster.change("g2", members=members_of(nodes), primary=nodes[:2])
@@ -391,7 +395,7 @@ def test_a_recovered_recipient_keeps_what_it_has_gained() -> None:
     assert (cluster.has_moved(), len(cluster.gains)) == (True, 1)
 
 
-def test_a_part_that_no_node_has_is_given_up_only_after_a_forced_recovery() -> None:
+def test_a_detached_range_that_no_node_has_is_given_up_only_after_a_forced_recovery() -> None:
     cluster = Moving()
     cluster.slow = {"n1", "n2", "n3"}
     cluster.lose()
@@ -419,7 +423,7 @@ def test_a_handoff_ends_when_one_of_its_groups_is_given_up(group: str, left: lis
 
 
 def test_a_stopped_recipient_outlives_the_deletion_of_its_own_shards() -> None:
-    """Its replicas may have adopted the part, and then hold the only copy of a shard that nobody has deleted."""
+    """Its replicas may have adopted the detached range, and then hold the only copy of an undeleted shard."""
     cluster = Moving(a_group("g2"), LEFT, replace(RIGHT, end=b"x"), a_shard("s3", b"x", group="g2"))
     cluster.lose()
     cluster.change("g2", members=members_of("n6"), primary="n6")

@@ -27,7 +27,7 @@ MISSPELLINGS = [
     ("nodes/gateway/pages.py", '"more": has_more', '"mroe": has_more'),
     (
         "coordinator/shards/handoff.py",
-        "bind(self._on_part, progress, member, progress.is_overdue)",
+        "bind(self._on_detached, progress, member, progress.is_overdue)",
         "bind(self._on_reply, progress, recipient)",
     ),
     ("coordinator/admin/verbs.py", "request.by_load", "request.by_laod"),

@@ -60,11 +60,11 @@ class Primary(Alone):
     """A store that starts from the state. It commits at once, and its disk answers at once."""
 
     def __init__(
-        self, state: State, group: str = "g1", parts: dict[str, Watermark] | None = None, **knobs: Any
+        self, state: State, group: str = "g1", detached_ranges: dict[str, Watermark] | None = None, **knobs: Any
     ) -> None:
         mark = state.store.marks().get(group, Watermark())
-        self.state, self.parts = state, {} if parts is None else parts
-        super().__init__(Knobs(**knobs), Recovered(mark, state.ask(ClientsOf(group)), self.parts), group)
+        self.state, self.detached_ranges = state, {} if detached_ranges is None else detached_ranges
+        super().__init__(Knobs(**knobs), Recovered(mark, state.ask(ClientsOf(group)), self.detached_ranges), group)
         self.log.start, self.log.epoch = (mark.epoch, mark.last), mark.epoch + 1
         self.queries: list[Any] = []
 
@@ -157,7 +157,7 @@ def test_repeats_are_known_after_a_handoff_and_a_snapshot(
 ) -> None:
     monkeypatch.setattr(snapshot, "REMAINDERS_MAX", 0)  # each read relies on its cursor
     first = results(primary.send(column(*WRITES)))
-    recipient = primary.handoff(Primary(primary.state, "g2", primary.parts))
+    recipient = primary.handoff(Primary(primary.state, "g2", primary.detached_ranges))
     assert_repeats(recipient, first)
     transfer(primary.state, other, recipient.store.flusher.mark, chunk_bytes=chunk_bytes, name="g2")
     assert_repeats(Primary(other, "g2"), first)

@@ -66,10 +66,10 @@ def test_an_empty_log_needs_the_checkpoint_of_its_snapshot(node_log: NodeLog, ma
     assert _can_replay(node_log, marks) is expected
 
 
-def test_a_log_with_a_gain_needs_a_checkpoint_with_the_part(node_log: NodeLog) -> None:
+def test_a_log_with_a_gain_needs_a_checkpoint_with_the_detached_range(node_log: NodeLog) -> None:
     handed = Handoff(5, "g2", "g1", ALL_TOKENS, 1)
     fill(node_log, first=4, last=4, record=LogRecord(RANGES, [1, [], ALL_TOKENS, handed]))
     before = {"g1": Watermark(1, 3, created=1)}
     assert not _can_replay(node_log, before)
-    assert _can_replay(node_log, before | {handed.part: Watermark(1, 9)})
+    assert _can_replay(node_log, before | {handed.detached_name: Watermark(1, 9)})
     assert _can_replay(node_log, {"g1": Watermark(1, 4, created=1)})

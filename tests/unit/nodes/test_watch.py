@@ -90,12 +90,12 @@ def test_the_record_of_a_recipient_does_not_spread_to_what_the_donor_has_kept(tm
 
 def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
     bounds = tokens(*[b"%04d" % i for i in range(ORIGINS_MAX + 50)])
-    part = Watermark(1, 5, origins=(Origin(WHOLE[0], WHOLE[1], 7, (0, 0), (1, 1)),))
+    detached = Watermark(1, 5, origins=(Origin(WHOLE[0], WHOLE[1], 7, (0, 0), (1, 1)),))
     mark = Watermark()
     for seq, pair in enumerate(pairwise(bounds), 1):
         gain = Ranges(pair)
         change = RangesChange(8 + seq, NO_TOKENS, gain, Handoff(seq, "g1", "g2", gain, 1))
-        mark = Watermark(ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq)))
+        mark = Watermark(ranges=mark.ranges | gain, origins=changed_origins(mark, change, detached, (2, seq)))
     assert len(mark.origins) == ORIGINS_MAX
     assert Ranges.of([origin[:2] for origin in mark.origins]) == mark.ranges
     assert {origin.created for origin in mark.origins} == {7}

@@ -13,7 +13,7 @@ import pytest
 
 from bus_kv.core import disk
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, is_part
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, is_detached
 from nodes.storage.state import file as state_file
 from nodes.storage.state import snapshot as state_snapshot
 from nodes.storage.state.layout import Layout
@@ -66,18 +66,18 @@ class Node:
         flush.mark = replace(flush.mark, handed=handed)
         left = donor.on_disk.mark = replace(donor.on_disk.mark, handed=handed)
         keys, data_bytes = had.mark.keys - left.keys, had.mark.data_bytes - left.data_bytes
-        part = self.owners[handed.part] = Writer(handed.part, ranges)
-        part.on_disk = Contents(
+        detached = self.owners[handed.detached_name] = Writer(handed.detached_name, ranges)
+        detached.on_disk = Contents(
             replace(left, ranges=ranges, keys=keys, data_bytes=data_bytes),
             {key: record for key, record in had.kv.items() if ranges.has(key)},
             [row for row in had.oplog if ranges.has(row[4])],
             [*had.requests],
         )
-        assert self.state.ask(replace(flush, gives=True)) == disk.Flushed(left, part.on_disk.mark)
-        return handed.part
+        assert self.state.ask(replace(flush, gives=True)) == disk.Flushed(left, detached.on_disk.mark)
+        return handed.detached_name
 
-    def take(self, name: str, part: str) -> None:
-        recipient, given = self.group(name), self.owners.pop(part).on_disk
+    def take(self, name: str, detached: str) -> None:
+        recipient, given = self.group(name), self.owners.pop(detached).on_disk
         flush, own = recipient.change(gain=given.mark.ranges, time_ms=self.now_ms), recipient.on_disk
         own.kv |= given.kv
         own.oplog = sorted(own.oplog + given.oplog)
@@ -118,7 +118,7 @@ class Node:
             assert replace(self.state.contents(name), requests=own.requests) == own
             self._check_requests(name, own)
             self._check_records(name, own)
-        groups = [(name, w.on_disk) for name, w in self.owners.items() if not is_part(name)]
+        groups = [(name, w.on_disk) for name, w in self.owners.items() if not is_detached(name)]
         assert sorted(self.state.view("kv", "group_id", "key")) == sorted(
             [name, key.removeprefix(PREFIX)] for name, own in groups for key in own.kv
         )
@@ -165,12 +165,12 @@ def step(node: Node, dice: random.Random) -> None:
     if name not in node.owners:
         node.change(name)
     own, owner = node.owners[name].ranges, dice.choice([*node.owners])
-    parts = [id for id, part in node.owners.items() if is_part(id) and not part.ranges & own]
+    detached_ranges = [id for id, detached in node.owners.items() if is_detached(id) and not detached.ranges & own]
     if keys := [*filter(own.has, dice.sample(KEYS, 12))]:
         node.write(name, node.batch(keys), node.batch(dice.sample(keys, 1), b.DELETE))
     weighted = [
         (6 * bool(own & some), lambda: node.give(name, own & some)),
-        (12 * bool(parts), lambda: node.take(name, dice.choice(parts))),
+        (12 * bool(detached_ranges), lambda: node.take(name, dice.choice(detached_ranges))),
         (2, lambda: node.change(name, gain=some - own)),
         (2, lambda: node.change(name, lose=some & own)),
         (3, lambda: node.copy(owner)),
@@ -212,9 +212,9 @@ def test_a_copy_has_no_chunks_for_the_history_of_a_neighbour(node: Node, monkeyp
 def test_a_handoff_copies_nothing_and_waits_for_no_checkpoint(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("URGENT_S", "POSTPONE_MAX_S"):
         monkeypatch.setattr(f"nodes.storage.state.store.{name}", 1e6)
-    part, checkpoints = node.give("g1", LEFT), node.state.checkpoints.qsize()
+    detached, checkpoints = node.give("g1", LEFT), node.state.checkpoints.qsize()
     node.state.store._checkpoint_due_ns = 0
-    node.take("g2", part)
+    node.take("g2", detached)
     node.change("g2")
     assert node.state.checkpoints.qsize() == checkpoints
     assert [*map(node.rows, ("kv_1", "oplog", "requests"))] == [24, 24, 1]
@@ -233,16 +233,16 @@ def test_a_failed_but_durable_handoff_gives_the_same_result(node: Node, monkeypa
     node.change("g2")
     node.change("g2")
     monkeypatch.setattr(node.state.store._file, "_publish", fail)
-    part = node.give("g1", LEFT)
+    detached = node.give("g1", LEFT)
     monkeypatch.setattr(node.state.store._file, "_publish", fail)
-    node.take("g2", part)
+    node.take("g2", detached)
     node.check()
-    assert "no part" in node.state.failure(disk.SnapshotRead(part, (99, 99), None, MUCH)).reason
+    assert "no detached range" in node.state.failure(disk.SnapshotRead(detached, (99, 99), None, MUCH)).reason
 
 
 @pytest.mark.slow
-def test_a_part_outlives_its_donor_and_its_requests_end_with_the_window(node: Node) -> None:
-    part = node.give("g1", LEFT)
+def test_a_detached_range_outlives_its_donor_and_its_requests_end_with_the_window(node: Node) -> None:
+    detached = node.give("g1", LEFT)
     node.write("g1", node.batch(KEYS[20:21]))
     node.drop("g1")
     node.retain()
@@ -251,7 +251,7 @@ def test_a_part_outlives_its_donor_and_its_requests_end_with_the_window(node: No
     stopped.keep_only(set())
     stopped.close()
     node.start()
-    node.take("g2", part)
+    node.take("g2", detached)
     node.check()
     node.now_ms += WINDOW_MS + 1
     node.change("g2")
@@ -317,8 +317,8 @@ def test_shards_that_arrive_by_snapshots_share_few_tables() -> None:
 
 
 @pytest.mark.slow
-def test_a_part_may_be_empty(node: Node) -> None:
-    part = node.give("g1", NO_TOKENS)
-    node.copy(part)
-    node.take("g2", part)
+def test_a_detached_range_may_be_empty(node: Node) -> None:
+    detached = node.give("g1", NO_TOKENS)
+    node.copy(detached)
+    node.take("g2", detached)
     node.check()

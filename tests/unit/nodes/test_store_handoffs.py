@@ -31,9 +31,9 @@ LOWER, UPPER = Ranges([WHOLE[0], M]), Ranges([M, WHOLE[1]])
 class Side(Alone):
     """A primary whose disk answers at once."""
 
-    def __init__(self, recovered: Recovered, part: Group) -> None:
+    def __init__(self, recovered: Recovered, detached: Group) -> None:
         super().__init__(recovered=recovered)
-        self.disk, self._part, self.learns_keys = Group(), part, False
+        self.disk, self._detached, self.learns_keys = Group(), detached, False
 
     def work(self) -> None:
         for _ in range(1000):
@@ -43,7 +43,7 @@ class Side(Alone):
                 return
             query, on_done = self.asked.pop(0)
             is_flush = isinstance(query, Flush)
-            on_done(self.disk.apply(query, self._part) if is_flush else self.disk.answer(query).result)
+            on_done(self.disk.apply(query, self._detached) if is_flush else self.disk.answer(query).result)
         raise AssertionError("the store keeps asking")
 
     def do(self, batch: Batch, handed: int | None = None) -> Any:
@@ -68,8 +68,8 @@ class Side(Alone):
 
 @pytest.fixture
 def sides() -> tuple[Side, Side]:
-    recovered, part = Recovered(), Group()
-    donor, recipient = Side(recovered, part), Side(recovered, part)
+    recovered, detached = Recovered(), Group()
+    donor, recipient = Side(recovered, detached), Side(recovered, detached)
     donor.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE, NO_HANDOFF))
     donor.work()
     return donor, recipient
