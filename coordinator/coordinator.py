@@ -34,7 +34,7 @@ from coordinator.balance.nodes import ended_moves
 from coordinator.balance.shards import with_factors
 from coordinator.context import CoordinatorConfig, CoordinatorContext
 from coordinator.groups.detector import Detector, Monitor
-from coordinator.groups.failover import Failovers, groups_below_floor, next_groups, nodes_to_poll
+from coordinator.groups.failover import Failovers, groups_below_min_quorum, next_groups, nodes_to_poll
 from coordinator.groups.roles import new_epochs, with_write_quorums
 from coordinator.groups.witness import Witness
 from coordinator.lease import Lease
@@ -380,8 +380,8 @@ class CoordinatorMachine:
         self.set_max_payload(self._coordinators.max_payload_bytes)
         self._balancer.on_tick(self.map, now_ns)
         observe_demand(self.map or ShardMap(), self._view, now_ns)
-        below = groups_below_floor(self.map, self._view) if self.map else []
-        self._view.work.delays.observe("below floor", below, self.knobs.refill_wait_s)
+        below = groups_below_min_quorum(self.map, self._view) if self.map else []
+        self._view.work.delays.observe("below quorum", below, self.knobs.refill_wait_s)
         self._coordinators.on_tick()
         self._placement.on_tick(is_busy=bool(self._detector.suspicions or self._wanted or self.has_admin_requests))
 

@@ -29,7 +29,7 @@ Condition: TypeAlias = Literal[
     "small shards",
     "busy group",
     "spare group",
-    "below floor",
+    "below quorum",
     "needed nodes",
     "enough nodes",
     "announced nodes",

@@ -96,8 +96,8 @@ class LocalCluster:
         self._root, self._knobs = root, {**few, **(knobs or {})}
         factor = self._knobs.get("replication_factor", Knobs().replication_factor)
         self._majority = majority(int(factor))
-        self._has_lowered_floor = len(self.node_ids) < self._majority and "min_copies" not in self._knobs
-        if self._has_lowered_floor:
+        self._has_lowered_min_quorum = len(self.node_ids) < self._majority and "min_copies" not in self._knobs
+        if self._has_lowered_min_quorum:
             self._knobs["min_copies"] = len(self.node_ids)
         self.metrics_ports: dict[str, int] = {}
         """The Prometheus port of each process."""
@@ -252,12 +252,12 @@ class LocalCluster:
             up = [node.id for node in (await db.map()).nodes if node.state == "up"]
             if id not in up:
                 return f"node {id} has not joined"
-            if self._has_lowered_floor and len(up) >= self._majority:
+            if self._has_lowered_min_quorum and len(up) >= self._majority:
                 await replicated(db)
                 for name, keyspace in (await db.map()).keyspaces.items():
                     if majority(keyspace.replication_factor) <= len(up):
                         await db.admin("config", {"keyspace": name, "min_copies": 0})
-                self._has_lowered_floor = False
+                self._has_lowered_min_quorum = False
             await announced(db)
             return ""
 

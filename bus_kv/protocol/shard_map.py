@@ -129,7 +129,7 @@ class Group:
     carries: tuple[Id, Id] | None = None
     """(from group, to group) if this group exists only to carry shards between groups with different members."""
     copies: Count | UnsetType = UNSET
-    """W of this epoch, if it exceeds a majority of the members (floor.py)."""
+    """W of this epoch, if it exceeds a majority of the members (quorum.py)."""
 
     def member(self, node: str) -> Member | None:
         return next((m for m in self.members if m.node == node), None)
@@ -251,15 +251,15 @@ class Keyspace:
     is_restored: bool | None = None
     """True if a restore has revealed it."""
     min_copies: Factor | None = None
-    """An operator's lower floor."""
+    """An operator's lower minimum quorum."""
     history_s: Count | None = None
     default_ttl_ms: Annotated[int, Meta(gt=0, le=TTL_MS_MAX)] | None = None
     quota_bytes: Annotated[int, Meta(gt=0)] | None = None
     """The limits (nodes/kv/DESIGN.md)."""
 
     @property
-    def floor(self) -> int:
-        """The number of disks that QUORUM needs (floor.py)."""
+    def min_quorum(self) -> int:
+        """The number of disks that QUORUM needs (quorum.py)."""
         return min(majority(self.replication_factor), self.min_copies or REPLICATION_FACTOR_MAX)
 
     @property
@@ -472,11 +472,11 @@ class ShardMap:
     @cached_property
     def epoch_floors(self) -> dict[str, int]:
         """Group -> the epoch that it must exceed, if it has or takes a shard of a staged keyspace."""
-        floors: dict[str, int] = {}
+        epochs: dict[str, int] = {}
         for name, staging in self.staged.items():
             for id in {id for s in self.ordered(name) for id in (s.group, s.taker) if id}:
-                floors[id] = max(floors.get(id, 0), staging.above_epoch)
-        return floors
+                epochs[id] = max(epochs.get(id, 0), staging.above_epoch)
+        return epochs
 
     # ---- the whole map ----
 

@@ -29,7 +29,7 @@ class Health(Struct, kw_only=True):
     """An operator's choices that weaken a guarantee or cost speed. They do not change the status."""
     serving: bool
     """Whether every shard accepts reads and writes at QUORUM."""
-    below_floor: list[str]
+    below_floor: list[str]  # "floor" is the wire name of the minimum quorum
     """The groups that have too few members for QUORUM."""
     node: str
     not_ready: list[str]

@@ -34,8 +34,8 @@ from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS, PAGE_TIMEOUT_MS, WINDOW_BYT
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, unshaped
-from bus_kv.protocol.floor import below_floor, floors_in, members_up
 from bus_kv.protocol.messages.events import SuspectEvent
+from bus_kv.protocol.quorum import below_min_quorum, members_up, min_quorums
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
 from bus_kv.routing.peers import ANY, Peers, SendWindow
@@ -502,8 +502,10 @@ class Router:
         if map is None or group is None:
             return ShardUnavailable(reason or "the cluster does not answer; is it running?")
         up = members_up(group, map)
-        if up < len(group.members) and up < (floor := floors_in(group, map)[0]):
-            return ShardUnavailable(below_floor(group, map, floor))  # no primary may serve below its floor (R13)
+        if up < len(group.members) and up < (needed := min_quorums(group, map)[0]):
+            return ShardUnavailable(
+                below_min_quorum(group, map, needed)
+            )  # no primary may serve below its minimum quorum (R13)
         if group.state is not GroupState.ACTIVE:
             reason = reason or f"group {id} is {group.state}"
         reason = reason or f"{group.primary}, the primary of group {id}, does not answer"

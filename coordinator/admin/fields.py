@@ -60,9 +60,9 @@ def keyspace_settings(request: KeyspaceSettings, now: Keyspace, map: ShardMap) -
     for name in LIMITS:
         if (limit := getattr(request, name)) is not UNSET:
             wanted = replace(wanted, **{name: limit})
-    if factor > now.replication_factor and wanted.floor > max(now.floor, nodes):
+    if factor > now.replication_factor and wanted.min_quorum > max(now.min_quorum, nodes):
         raise PreconditionFailed(
-            f"with replication_factor {factor}, QUORUM needs {wanted.floor} nodes, and the cluster has "
+            f"with replication_factor {factor}, QUORUM needs {wanted.min_quorum} nodes, and the cluster has "
             f"{nodes}: add nodes first, or set min_copies to {nodes}"
         )
     return wanted

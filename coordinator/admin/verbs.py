@@ -414,7 +414,7 @@ class Admin:
         bounds = fields.bounds_between(request)
         default, nodes = map.keyspaces["default"], len(map.nodes)
         factor = default.replication_factor
-        # A lowered floor is inherited only where the keyspace could not serve without it.
+        # A lowered minimum quorum is inherited only where the keyspace could not serve without it.
         copies = default.min_copies if nodes < shard_map.majority(factor) else None
         inherited = Keyspace(request.policy, factor, staging=staging, min_copies=copies)
         new = layout.NewKeyspace(fields.keyspace_settings(request, inherited, map), bounds, request.group)

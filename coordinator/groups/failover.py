@@ -22,9 +22,9 @@ from dataclasses import dataclass, field, replace
 from bus_kv.core.machine import Publish
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.codec import Position
-from bus_kv.protocol.floor import floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages.base import Refused, bind, encode
 from bus_kv.protocol.messages.failover import Activate, Open, Opened, Seal, Sealed
+from bus_kv.protocol.quorum import default_min_quorum, min_quorums, write_quorum
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
 from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import (
@@ -137,8 +137,8 @@ def _fail_over(group: Group, map: ShardMap, view: ClusterView, among: Members = 
     assert group.id not in view.memory.lost_groups, "R10: the map is restored first"
     present = tuple(m for m in last.members if view.is_up(m))
     others = tuple(m for m in present if not (is_requested and m.node == group.primary))
-    if len(others) >= min(floors_in(group, map)):
-        present = others  # the replaced primary leaves, unless the floor needs it
+    if len(others) >= min(min_quorums(group, map)):
+        present = others  # the replaced primary leaves, unless the minimum quorum needs it
     if not _can_be_sealed(group, present, map, view):
         return None
     has_gap = group.id in view.attempts.log_gaps
@@ -153,29 +153,29 @@ def _fail_over(group: Group, map: ShardMap, view: ClusterView, among: Members = 
     members = _able_to_commit(members, group, map, view)
     if best not in members:
         members = (*members, best)
-    return _keeping_floor(group, members, best.node, map, view)
+    return _keeping_min_quorum(group, members, best.node, map, view)
 
 
-def _keeping_floor(group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView) -> Roles | None:
+def _keeping_min_quorum(group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the roles with these remaining members, or None if the group has to wait for the lost ones (R13).
 
     If too few can write, former members and learners that have a log fill up the majority at once. That is safe: they
     acknowledge the opening entry only when they have all entries before it.
 
     A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
-    disk depends on that disk. So it shrinks below the floor only after a wait, and only if other nodes can refill it.
+    disk depends on that disk. So it shrinks below the minimum quorum only after a wait, and only if other nodes can refill it.
     """
     learners = tuple(m for m in group.learners if not view.is_missing(m))
     needed = _members_to_keep(group, map)
     others = _other_replicas(group, members, map, view)
-    # The floor takes any disk. A replica that stands in for a slow member has to be better than that.
+    # The minimum quorum takes any disk. A replica that stands in for a slow member has to be better than that.
     for_slow = min(write_quorum(len(members), group) - len(_sound(members, view)), len(_sound(others, view)))
     recalled = others[: max(needed - len(members), min(for_slow, group.factor - len(members)), 0)]
     if len(members) + len(recalled) >= needed:
         return Roles((*members, *recalled), primary, tuple(m for m in learners if m not in recalled))
     spares = spares_beside({m.node for m in members} | _unheard(map, view), map, view)
     can_refill = len(members) + len(spares) >= needed
-    has_waited = group.id in view.work.delays.sustained("below floor")
+    has_waited = group.id in view.work.delays.sustained("below quorum")
     return Roles(members, primary, learners) if can_refill and has_waited else None
 
 
@@ -193,11 +193,11 @@ def _other_replicas(group: Group, members: Members, map: ShardMap, view: Cluster
 
 
 def _members_to_keep(group: Group, map: ShardMap) -> int:
-    """Return the lowest floor of the group's keyspaces, or the number of members if it already has fewer."""
-    return min(*floors_in(group, map), len(group.served.members)) if group.served else 0
+    """Return the lowest minimum quorum of the group's keyspaces, or the number of members if it already has fewer."""
+    return min(*min_quorums(group, map), len(group.served.members)) if group.served else 0
 
 
-def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
+def groups_below_min_quorum(map: ShardMap, view: ClusterView) -> list[str]:
     """Return the groups that have too few members that can acknowledge a write."""
     below = []
     for id, group in sorted(map.groups.items()):
@@ -207,7 +207,7 @@ def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
                 for m in (group.served or group).members
             ]
         )
-        if able < highest_floor(group) and able < _members_to_keep(group, map):
+        if able < default_min_quorum(group) and able < _members_to_keep(group, map):
             below.append(id)
     return below
 
@@ -510,7 +510,7 @@ def _without_lost_members(group: Group, map: ShardMap, view: ClusterView) -> Rol
     members = tuple(m for m in present if m.node == group.primary or not needs_snapshot(group, m, view))
     able = _able_to_commit(members, group, map, view)
     members = tuple(m for m in members if m.node == group.primary or m in able)
-    return _keeping_floor(group, members, group.primary, map, view)
+    return _keeping_min_quorum(group, members, group.primary, map, view)
 
 
 def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
@@ -579,7 +579,7 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
     """Return the nodes whose heartbeat a step waits for: learners, next primaries, their primaries, silent nodes."""
     nodes: set[str] = set()
     unheard = _unheard(map, view)
-    if groups_below_floor(map, view):
+    if groups_below_min_quorum(map, view):
         nodes |= unheard  # a spare node may have died together with the members
     for group in map.groups.values():
         last = group.served

@@ -14,8 +14,8 @@ from msgspec import UNSET
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import Position
-from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages.heartbeat import ReplicaReport
+from bus_kv.protocol.quorum import default_min_quorum, min_quorum_of, min_quorums, write_quorum
 from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, Shard, ShardMap, majority
 from coordinator.view import ClusterView, HandoffProgress
 
@@ -170,14 +170,14 @@ def during_handoff(group: Group, map: ShardMap, view: ClusterView) -> Roles | No
 
 
 def _refill(recipient: Group, map: ShardMap, view: ClusterView) -> Roles | None:
-    """Grow a recipient below the floor with any node. Its own shards cannot wait for the donor's (R13)."""
-    return grow(recipient, map, view) if len(recipient.members) < floors_in(recipient, map)[-1] else None
+    """Grow a recipient below the minimum quorum with any node. Its own shards cannot wait for the donor's (R13)."""
+    return grow(recipient, map, view) if len(recipient.members) < min_quorums(recipient, map)[-1] else None
 
 
 def copies_to_keep(shards: list[Shard], recipient: Group, map: ShardMap) -> int:
     """Return how many of the recipient's disks must have these shards before the donor's rows are dropped (R13)."""
-    floor = max([floor_of(name, recipient, map) for name in {shard.keyspace for shard in shards}])
-    return min(floor, highest_floor(map.groups[shards[0].group]))
+    needed = max([min_quorum_of(name, recipient, map) for name in {shard.keyspace for shard in shards}])
+    return min(needed, default_min_quorum(map.groups[shards[0].group]))
 
 
 def has_kept_copies(recipient: Group, map: ShardMap) -> bool:
@@ -193,8 +193,8 @@ def _around_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, 
         others = [member for member in recipient.members if member not in holders]
         while write_quorum(len(holders) + len(others), recipient) > len(holders):
             others.pop()
-        # Below the floor, the group would refuse QUORUM until the others have returned as learners.
-        if len(holders) + len(others) < floors_in(recipient, map)[0] and not progress.is_long_overdue:
+        # Below the minimum quorum, the group would refuse QUORUM until the others have returned as learners.
+        if len(holders) + len(others) < min_quorums(recipient, map)[0] and not progress.is_long_overdue:
             return None
         return Roles((*holders, *others), primary, recipient.learners)
     able = [m for m, detached in progress.detached_ranges.items() if detached and view.is_up(m)]
@@ -255,8 +255,8 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
 
 
 def is_needed(node: str, group: Group, map: ShardMap) -> bool:
-    """Return whether the group would fall below its floor without this node (R13)."""
-    return group.member(node) is not None and len(group.members) <= floors_in(group, map)[0]
+    """Return whether the group would fall below its minimum quorum without this node (R13)."""
+    return group.member(node) is not None and len(group.members) <= min_quorums(group, map)[0]
 
 
 def drop_surplus_learners(group: Group) -> Roles | None:
@@ -289,7 +289,7 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
         return None
     used = {m.node for m in (*group.members, *group.learners)}
     # Adding a learner costs an epoch, so skip nodes that may have died when this epoch began.
-    is_urgent = len(group.members) < floors_in(group, map)[-1]
+    is_urgent = len(group.members) < min_quorums(group, map)[-1]
     spares = [m for m in spares_beside(used, map, view, is_urgent) if view.is_fresh(group.id, m)]
     spares = [m for m in spares if m in only or not only]
     with_data = [m for m in spares if log_end(view.report(group.id, m))[1] > 0]
@@ -331,7 +331,7 @@ def take_back(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
 
 
 def spares_beside(used: set[str], map: ShardMap, view: ClusterView, is_urgent: bool = False) -> list[Member]:
-    """Return the nodes outside `used` that could become learners. A group below its floor waits for no quarantine."""
+    """Return the nodes outside `used` that could become learners. A group below its minimum quorum waits for no quarantine."""
     unfit = used | view.full | (set() if is_urgent else view.quarantined)
     up = [id for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
     return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m)]

@@ -139,7 +139,7 @@ def _is_lost(shard: Shard, map: ShardMap, view: ClusterView) -> bool:
 
 
 def _are_above(staged: list[Shard], map: ShardMap) -> bool:
-    """Return whether the shards are served, and only in epochs above the floors of their groups."""
+    """Return whether the shards are served, and only in epochs above the `epoch_floors` of their groups."""
     is_above = all(map.groups[id].served_epoch > map.epoch_floors[id] for id in _groups(staged))
     return is_above and all(shard.state is not ShardState.NEW for shard in staged)
 

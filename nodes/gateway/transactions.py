@@ -37,7 +37,7 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, BatchReply, joined, operation_bytes, split_batch
-from bus_kv.protocol.floor import below_floor, floor_of, members_up
+from bus_kv.protocol.quorum import below_min_quorum, members_up, min_quorum_of
 from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
 from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
 from bus_kv.protocol.requests import DataRequest
@@ -174,7 +174,7 @@ class Transactions(TimedComponent):
             by_group.setdefault(shard.group, []).append(i)
         assert decider.group in by_group, "T1: the deciding group owns a key of the transaction"
         for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
-            self._check_floor(map.groups[id], keyspace)
+            self._check_min_quorum(map.groups[id], keyspace)
         client, number = self._node.request_ids.next()
         named = [map.keyspaces[name] for name in dict.fromkeys(batch.keyspaces)]
         growth = {keyspace.prefix: 0 for keyspace in named if keyspace.quota_bytes is not None and map.format >= 3}
@@ -194,12 +194,12 @@ class Transactions(TimedComponent):
         )
         return _Commit(txn, step, with_decision, [*prepared.values()], [{}] * len(batch), growth or None)
 
-    def _check_floor(self, group: Group, keyspace: str) -> None:
-        """Refuse at once if a group has fewer disks than its floor (R13). Each intent would need resolving later."""
-        map, floor = self._node.map, floor_of(keyspace, group, self._node.map)
+    def _check_min_quorum(self, group: Group, keyspace: str) -> None:
+        """Refuse at once if a group has fewer disks than its minimum quorum (R13). Each intent would need resolving later."""
+        map, needed = self._node.map, min_quorum_of(keyspace, group, self._node.map)
         returned = sum([member.node in self._node.returned for member in group.members])
-        if members_up(group, map) + returned < floor:
-            raise ShardUnavailable(below_floor(group, map, floor))
+        if members_up(group, map) + returned < needed:
+            raise ShardUnavailable(below_min_quorum(group, map, needed))
 
     def _split(self, batch: Batch, indexes: list[int], quotas: int) -> list[list[int]]:
         """Split a group's operations into pieces that fit into a log entry. Operations on one key stay together."""

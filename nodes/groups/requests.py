@@ -61,7 +61,7 @@ from bus_kv.protocol.codec import (
     join_replies,
     shaped,
 )
-from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
+from bus_kv.protocol.quorum import below_min_quorum, default_min_quorum, min_quorum_of, min_quorums
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.operations import KIND_NAMES, require_kinds
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
@@ -242,7 +242,7 @@ class Requests:
             if keyspace in node.map.reveal_targets and _deletes(request):
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
-            self._check_floor(replica.log, keyspace, request)
+            self._check_min_quorum(replica.log, keyspace, request)
             add_prefixes(request, keyspace, node.map.keyspaces)
             untimed = len(request.batch.keys) - len(request.batch.ttls_ms) if replica.store.limits else 0
             if len(request.raw) + DEFAULT_TTL_BYTES * untimed > node.sizes.batch:
@@ -265,7 +265,7 @@ class Requests:
         if replica.submit(request):
             node.replicas.dirty[group] = replica
 
-    def _check_floor(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
+    def _check_min_quorum(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
         """Refuse a request at QUORUM or ALL if too few disks would stand behind its reply (R13).
 
         Reads and receipts are refused too, because they would vouch for writes that are on too few disks.
@@ -278,16 +278,16 @@ class Requests:
             return  # `Replica.submit` refuses it
         group, copies = map.groups.get(log.group.id, log.group), log.progress.write_quorum
         if silent := log.progress.silent_members(self._node.now_ns):
-            raise ShardUnavailable(below_floor(group, map, copies, silent))
-        if copies >= highest_floor(group):
+            raise ShardUnavailable(below_min_quorum(group, map, copies, silent))
+        if copies >= default_min_quorum(group):
             return
         # A step of two-phase commit may have no key. It then stands for the keyspace that decides.
         names = {*batch.keyspaces, keyspace}
         steps = (TXN_STEP,) if any(names) else (TXN_STEP, ABORT)  # the ABORT of a client has a key, and no step
         names |= {step_of(batch, i).deciding_key[0] for i, k in enumerate(batch.kinds) if k in steps}
-        floors = [] if is_receipt else [floor_of(name, group, map) for name in names - {""}]
-        if copies < (needed := max(floors or floors_in(group, map))):
-            raise ShardUnavailable(below_floor(group, map, needed))
+        quorums = [] if is_receipt else [min_quorum_of(name, group, map) for name in names - {""}]
+        if copies < (needed := max(quorums or min_quorums(group, map))):
+            raise ShardUnavailable(below_min_quorum(group, map, needed))
 
     def _observe(self, group: str, keyspace: str, request: Request) -> None:
         """Record how the request is counted, and begin its span if it is traced."""

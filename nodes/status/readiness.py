@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bus_kv.protocol.floor import floors_in
 from bus_kv.protocol.messages.heartbeat import Heartbeat
+from bus_kv.protocol.quorum import min_quorums
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
 from bus_kv.protocol.status import AMNESIA_TROUBLE
 from nodes.replication.local_log import Status
@@ -61,7 +61,7 @@ def _is_stopped(group: Group, map: ShardMap, beats: Beats) -> bool:
     if (last := group.served) is None:
         return False
     up = [id for id, node in map.nodes.items() if id in beats or node.state is NodeState.UP]
-    if len(up) < min(floors_in(group, map)[0], len(last.members)):
+    if len(up) < min(min_quorums(group, map)[0], len(last.members)):
         return True  # no coordinator shrinks it, and no node could refill it (R13)
 
     def is_left(member: Member) -> bool:

@@ -8,9 +8,9 @@ from typing import Any
 from bus_kv.core.loads import MeasuredLoad
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import status
-from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.public_map import ShardStatus
+from bus_kv.protocol.quorum import below_min_quorum, default_min_quorum, min_quorums
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
@@ -54,7 +54,7 @@ def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Bea
     return status.Health(
         status="degraded" if reasons else "ok",
         reasons=reasons,
-        warnings=[*_lowered_floors(node), *_subscription_limits(beats)],
+        warnings=[*_lowered_min_quorums(node), *_subscription_limits(beats)],
         serving=not not_served,
         below_floor=[*short],
         node=node.config.id,
@@ -67,12 +67,12 @@ def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Bea
     )
 
 
-def _lowered_floors(node: Context) -> list[str]:
+def _lowered_min_quorums(node: Context) -> list[str]:
     lowered = [
-        f"keyspace {name} has min_copies {k.floor}: QUORUM may be acknowledged by {k.floor} of its "
+        f"keyspace {name} has min_copies {k.min_quorum}: QUORUM may be acknowledged by {k.min_quorum} of its "
         f"{k.replication_factor} replicas, so the loss of a minority of the disks can lose writes"
         for name, k in sorted(node.map.keyspaces.items())
-        if k.floor < majority(k.replication_factor)
+        if k.min_quorum < majority(k.replication_factor)
     ]
     return lowered[:10]
 
@@ -159,10 +159,10 @@ def _lack_of_copies(node: Context, group: Group, beats: Beats | None) -> str:
     """Return why a group has too few members for QUORUM in some keyspace (R13), or "" if it has enough."""
     absent = [m.node for m in group.members if _absence(node, m, beats)]
     present = len(group.members) - len(absent)
-    if present >= max(group.quorum, highest_floor(group)):
+    if present >= max(group.quorum, default_min_quorum(group)):
         return ""
-    needed = max(group.quorum, floors_in(group, node.map)[-1])
-    return below_floor(group, node.map, needed, absent) if present < needed else ""
+    needed = max(group.quorum, min_quorums(group, node.map)[-1])
+    return below_min_quorum(group, node.map, needed, absent) if present < needed else ""
 
 
 def _absence(node: Context, member: Member, beats: Beats | None) -> str:

@@ -30,7 +30,7 @@ class Disks:
 
     def __init__(self, folder: Path, knobs: Mapping[str, float]) -> None:
         factor = knobs.get("replication_factor", Knobs().replication_factor)
-        self._folder, self._floor = folder, knobs.get("min_copies") or majority(int(factor))
+        self._folder, self._min_quorum = folder, knobs.get("min_copies") or majority(int(factor))
         self._ends: dict[str, dict[str, Version]] = {}
         """Disk -> group -> the greatest end of its log so far. A wiped disk keeps its entry under another name."""
         self._groups: dict[int, str] = {}
@@ -49,19 +49,19 @@ class Disks:
         if call.version is None or call.level == "one":
             return
         holders, is_complete = self._holders(call.version), True
-        for node in self._newest_first() if holders < self._floor else ():
+        for node in self._newest_first() if holders < self._min_quorum else ():
             is_complete &= self._read(node)
-            if (holders := self._holders(call.version)) >= self._floor:
+            if (holders := self._holders(call.version)) >= self._min_quorum:
                 break
-        if holders < self._floor:
+        if holders < self._min_quorum:
             # A repeated request may return a version whose epoch no log ended in when it was read.
             # A reply may also be read so late that its shard has moved on, and a log that had it is deleted.
             group = self._groups.get(call.version[0])
             if not is_complete or group is None or call.invoked_ns < self._deleted_ns.get(group, 0):
                 return
         self.counted += 1
-        if holders < self._floor and len(self.violations) < VIOLATIONS_MAX:
-            self.violations.append(f"durability: [{call}] is on {holders} of {self._floor} disks")
+        if holders < self._min_quorum and len(self.violations) < VIOLATIONS_MAX:
+            self.violations.append(f"durability: [{call}] is on {holders} of {self._min_quorum} disks")
 
     def _holders(self, version: Version) -> int:
         group = self._groups.get(version[0], "")

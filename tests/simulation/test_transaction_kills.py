@@ -217,8 +217,8 @@ def test_the_deciding_key_of_a_transaction_is_deleted(is_committed: bool) -> Non
     stage.until(lambda: "version" in stage.request("put", key=KEYS[1], value="later"), "a free key")
 
 
-def test_a_lone_node_with_a_lowered_floor_releases_an_intent_whose_decider_is_deleted() -> None:
-    """The abort then names no key, and the deciding group has no shard that tells its floor."""
+def test_a_lone_node_with_a_lowered_min_quorum_releases_an_intent_whose_decider_is_deleted() -> None:
+    """The abort then names no key, and the deciding group has no shard that tells its minimum quorum."""
     stage = Move(min_copies=1)
     cluster = stage.cluster
     stage.lead("n1")

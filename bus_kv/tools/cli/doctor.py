@@ -37,8 +37,8 @@ from bus_kv.tools.cli.upgrade import summary_of
 from bus_kv.tools.cli.zone_checks import NodeContact
 
 QUOTA_NOTED_SHARE = 0.9
-_RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
-_REACH_FLOOR = (
+_RESTORE_MIN_QUORUM = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
+_REACH_MIN_QUORUM = (
     "start the missing nodes, or add one; to accept fewer copies: bus-kv config set min_copies 1 --keyspace NAME"
 )
 _REACH_STORE = "start the NATS servers with JetStream, or mend the links to them, until a majority is reachable"
@@ -212,7 +212,7 @@ async def _zoned_contacts(evidence: Evidence) -> list[NodeContact]:
 
 def _warning(text: str) -> Finding:
     if not text.startswith(SUBSCRIPTIONS_WARNING):
-        return Finding("copies", True, text, _RESTORE_FLOOR)
+        return Finding("copies", True, text, _RESTORE_MIN_QUORUM)
     advice = "for faster plain requests, raise max_subscriptions of the server, the account and the user node"
     return Finding("subscriptions", True, text, advice)
 
@@ -262,7 +262,7 @@ async def _serving(evidence: Evidence, health: Health) -> Finding:
         advice = "follow the advice for nodes, coordinator and map, then check again"
         return Finding("service", False, found, advice)
     if not plan.lost:
-        advice = _REACH_FLOOR if health.below_floor else "the cluster is recovering: check again shortly"
+        advice = _REACH_MIN_QUORUM if health.below_floor else "the cluster is recovering: check again shortly"
         return Finding("service", False, found, advice)
     steps = ["`bus-kv recover`"] if any(group.copies for group in plan.groups) else []
     steps += _steps_to_restore(plan, map)

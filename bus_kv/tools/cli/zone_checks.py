@@ -92,11 +92,11 @@ def groups_at_risk(map: PublicMap) -> list[Finding]:
 
 
 def _members_needed(group: PublicGroup, map: PublicMap) -> int:
-    """Return the highest floor of the group's keyspaces, or the members that a failover must seal (floor.py)."""
+    """Return the highest minimum quorum of the group's keyspaces, or the members that a failover must seal (quorum.py)."""
     count, highest = len(group.members), majority(group.replication_factor)
-    floors = [map.keyspaces[shard.keyspace].min_copies or highest for shard in map.shards if shard.group == group.id]
+    quorums = [map.keyspaces[shard.keyspace].min_copies or highest for shard in map.shards if shard.group == group.id]
     write_quorum = max(majority(count), min(count, highest))
-    return max(min(max(floors, default=1), highest), count - write_quorum + 1)
+    return max(min(max(quorums, default=1), highest), count - write_quorum + 1)
 
 
 def _remedy(group: PublicGroup, map: PublicMap) -> str:

@@ -78,7 +78,7 @@ async def test_a_full_follower_does_not_block_writes_and_catches_up(
 async def test_a_follower_takes_over_from_a_primary_with_a_full_disk(
     small_disk: Path, nats_url: str, tmp_path: Path, nodes: int
 ) -> None:
-    """With two members and a lowered floor, the follower continues alone until space is freed."""
+    """With two members and a lowered minimum quorum, the follower continues alone until space is freed."""
     knobs: dict[str, Any] = {
         "layout_wait_s": 10,
         "replication_factor": nodes,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 LONG_OUTAGE: dict[str, Any] = {"refill_wait_s": 3600}
-"""No outage of these tests is long enough for a group to shrink below its floor."""
+"""No outage of these tests is long enough for a group to shrink below its minimum quorum."""
 
 
 async def refusal(cluster: Cluster, subject: str, *missing: str, **fields: Any) -> Reply:
@@ -99,7 +99,7 @@ async def test_a_node_with_an_empty_disk_refills_the_group(nats_url: str, tmp_pa
 
 
 @pytest.mark.slow
-async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_path: Path) -> None:
+async def test_an_operator_lowers_the_min_quorum_of_one_keyspace(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **LONG_OUTAGE) as cluster:
         bus = cluster.bus
         await cluster.admin("create_keyspace", keyspace="cache", group="g1")
@@ -114,7 +114,7 @@ async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_p
         assert "keyspace cache has min_copies 1" in warning
         assert warning in (await cluster.command("status")).text
 
-        # The other keyspace of the group keeps its floor, also for a receipt and in a transaction.
+        # The other keyspace of the group keeps its minimum quorum, also for a receipt and in a transaction.
         await refusal(cluster, "put", "n2", "n3", key="k", value="3")
         ops = [{"op": "put", "keyspace": k, "key": "t", "value": "4"} for k in ("cache", "default")]
         await refusal(cluster, "txn", "n2", "n3", ops=ops)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tests.simulation.simulator.shape import with_floor
+from tests.simulation.simulator.shape import with_min_quorum
 from tests.simulation.simulator.world import SECOND_NS
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def for_amnesia(shape: Shape, world: World) -> Shape:
     shape = replace(shape, kinds=[*shape.kinds, *["stall"] * (1 + len(shape.kinds) // 5)])
     safety_ns = max(shape.safety_ns, 4 * SECOND_NS // shape.haste)
     shape = replace(shape, nodes=max(shape.nodes, 3), knobs=knobs, safety_ns=safety_ns, has_amnesia=True)
-    return with_floor(shape, world.random("amnesia's floor"))
+    return with_min_quorum(shape, world.random("amnesia's floor"))
 
 
 class Forgetting:

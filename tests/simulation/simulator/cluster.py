@@ -433,9 +433,9 @@ class Cluster:
 
     def check_copies(self, version: tuple[int, int], keyspace: str, what: object) -> None:
         """Check that a version in a reply at QUORUM is on a majority of the replication factor (R13)."""
-        holders, floor = self.holders(version), self.store.floors[keyspace]
-        if holders < floor:
-            raise Violation(f"R13: {what} was answered at QUORUM by {holders} disks of {floor}")
+        holders, needed = self.holders(version), self.store.min_quorums[keyspace]
+        if holders < needed:
+            raise Violation(f"R13: {what} was answered at QUORUM by {holders} disks of {needed}")
 
     def group_of(self, key: bytes, keyspace: str = "default") -> Group | None:
         """Return the group of a key, or None if no shard covers it."""

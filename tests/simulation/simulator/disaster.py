@@ -18,7 +18,7 @@ from tests.chaos.history import Outcome
 from tests.simulation.simulator import spare
 from tests.simulation.simulator.disk import LogEnd
 from tests.simulation.simulator.logs import read_log
-from tests.simulation.simulator.shape import with_floor
+from tests.simulation.simulator.shape import with_min_quorum
 from tests.simulation.simulator.world import SECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def for_disaster(shape: Shape, world: World) -> Shape:
     kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget", "wipe")]
     knobs = replace(shape.knobs, replication_factor=max(shape.knobs.replication_factor, 3))
     shape = replace(shape, nodes=max(shape.nodes, 3), kinds=kinds or ["crash"], knobs=knobs)
-    return with_floor(shape, world.random("disaster's floor"))
+    return with_min_quorum(shape, world.random("disaster's floor"))
 
 
 class Disaster:

@@ -158,7 +158,7 @@ def draw_shape(world: World, haste: int = 0) -> Shape:
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
     shape = replace(shape, has_purges=world.random("purges").random() < PURGING_RUNS)
-    shape = with_floor(shape, world.random("floor"))
+    shape = with_min_quorum(shape, world.random("floor"))
     lease = world.random("lease")
     knobs = replace(shape.knobs, read_lease_ms=lease.choice([100, 100, 100 // haste]))
     shape = replace(shape, knobs=knobs, has_drift=lease.random() < DRIFTING_RUNS)
@@ -169,14 +169,14 @@ def draw_shape(world: World, haste: int = 0) -> Shape:
     return replace(shape, doomed=random.choice(shape.keyspaces))
 
 
-def with_floor(shape: Shape, random: Random) -> Shape:
-    """Draw the settings of R13. The floor is lowered in some runs, and wherever the nodes could not reach it."""
-    floor = majority(shape.knobs.replication_factor)
-    copies = random.randint(1, floor) if random.random() < LOWERED_RUNS else floor
+def with_min_quorum(shape: Shape, random: Random) -> Shape:
+    """Draw the settings of R13. The minimum quorum is lowered in some runs, and wherever the nodes could not reach it."""
+    needed = majority(shape.knobs.replication_factor)
+    copies = random.randint(1, needed) if random.random() < LOWERED_RUNS else needed
     copies = min(copies, shape.nodes - shape.joining)
     knobs = replace(
         shape.knobs,
-        min_copies=copies if copies < floor else 0,
+        min_copies=copies if copies < needed else 0,
         refill_wait_s=random.choice([0.01, 0.5, 3.0]) / shape.haste,
         keepalive_idle_ms=random.choice([1000, 1000, 300 // shape.haste]),
     )

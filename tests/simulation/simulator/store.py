@@ -40,7 +40,7 @@ class Store:
         """Number of requests that timed out and will still be executed."""
         self.factor_min = 7
         """The smallest replication factor that the map ever had."""
-        self.floors: dict[str, int] = {}
+        self.min_quorums: dict[str, int] = {}
         """Keyspace -> the fewest disks that QUORUM was ever allowed to use (R13)."""
         self.keepers: dict[str, Group] = {}
         """Group -> its last ACTIVE record that could acknowledge at QUORUM. W of its members have all such writes."""
@@ -140,22 +140,22 @@ class Store:
             if group["state"] == "active":
                 self.active.add((group["id"], group["epoch"], group["nonce"]))
         if "groups" in effect.document:
-            self._note_floors(from_document(json.loads(text)))
+            self._note_min_quorums(from_document(json.loads(text)))
         self._world.note("store", f"{effect.key} = revision {self._revision}", text.encode())
         return Stored(effect.correlation, self._revision, json.loads(text))
 
-    def _note_floors(self, map: ShardMap) -> None:
+    def _note_min_quorums(self, map: ShardMap) -> None:
         for shard in map.shards.values():
             keyspace = map.keyspaces[shard.keyspace]
             factors = [map.groups[id].factor for id in (shard.group, shard.taker) if id]
-            self.floors[shard.keyspace] = min(
-                self.floors.get(shard.keyspace, 7),
+            self.min_quorums[shard.keyspace] = min(
+                self.min_quorums.get(shard.keyspace, 7),
                 keyspace.min_copies or 7,
                 min(keyspace.replication_factor, *factors) // 2 + 1,
             )
         self.keepers = {id: group for id, group in self.keepers.items() if id in map.groups}
         for id, group in map.groups.items():
             is_first = id not in self.keepers or self.keepers[id].created != group.created
-            may_acknowledge = group.quorum >= min(self.floors.values(), default=1)
+            may_acknowledge = group.quorum >= min(self.min_quorums.values(), default=1)
             if group.state is GroupState.ACTIVE and (is_first or may_acknowledge):
                 self.keepers[id] = group

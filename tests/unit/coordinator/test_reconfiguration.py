@@ -38,7 +38,7 @@ from coordinator import coordinator as machine
 from coordinator.context import QUERY_TIMEOUT_NS
 from coordinator.coordinator import next_map
 from coordinator.groups import roles as role_changes
-from coordinator.groups.failover import Attempt, groups_below_floor, next_roles, nodes_to_poll
+from coordinator.groups.failover import Attempt, groups_below_min_quorum, next_roles, nodes_to_poll
 from coordinator.groups.roles import Roles
 from coordinator.shards.ranges import REFUSAL_RETRY_NS
 from coordinator.view import ClusterView
@@ -70,7 +70,7 @@ def all_well(group: Group) -> ClusterView:
 
 def after_the_wait(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the next roles of a group whose state has lasted for `refill_wait_s`."""
-    view.work.delays.observe("below floor", groups_below_floor(map, view), wait_s=0)
+    view.work.delays.observe("below quorum", groups_below_min_quorum(map, view), wait_s=0)
     return next_roles(group, map, view)
 
 
@@ -246,7 +246,7 @@ def test_no_attempt_begins_without_a_seal_quorum() -> None:
     assert next_roles(group, map_of(group), view) is None
 
 
-def test_the_survivor_of_two_continues_alone_only_with_a_lowered_floor() -> None:
+def test_the_survivor_of_two_continues_alone_only_with_a_lowered_min_quorum() -> None:
     group = group_of(2)
     view = all_well(group)
     view.down.add("n1")

@@ -25,10 +25,10 @@ REASONS = {
         "clock_trouble",
         "_primary_reasons",
         "_absence",
-        "_lowered_floors",
+        "_lowered_min_quorums",
         "_subscription_limits",
     ],
-    "bus_kv/protocol/floor.py": ["below_floor"],
+    "bus_kv/protocol/quorum.py": ["below_min_quorum"],
 }
 """Functions whose texts `doctor` or `nodes wait` pass on."""
 

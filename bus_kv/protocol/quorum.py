@@ -1,11 +1,11 @@
-"""The floor: the number of disks behind every request at QUORUM (R13 in docs/invariants.md).
+"""The minimum quorum: the number of disks behind every request at QUORUM (R13 in docs/invariants.md).
 
-The floor of a keyspace is a majority of its replication factor, unless an operator has lowered `min_copies`. It does
-not fall when a group loses members. Kafka's `min.insync.replicas` is the same idea. Three rules keep it:
+The minimum quorum of a keyspace is a majority of its replication factor, unless an operator has lowered `min_copies`.
+It does not fall when a group loses members. Kafka's `min.insync.replicas` is the same idea. Three rules keep it:
 
-- A group commits on W members, and W is at least the floor while the group has that many (`write_quorum`).
-- A primary whose W is below a keyspace's floor refuses its requests at QUORUM and ALL (nodes/groups/requests.py).
-- A coordinator shrinks a group below the floor only to refill it (coordinator/groups/failover.py).
+- A group commits on W members, and W is at least the minimum quorum while the group has that many (`write_quorum`).
+- A primary whose W is below a keyspace's minimum quorum refuses its requests at QUORUM and ALL (nodes/groups/requests.py).
+- A coordinator shrinks a group below the minimum quorum only to refill it (coordinator/groups/failover.py).
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from collections.abc import Iterable
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, majority
 
 
-def highest_floor(group: Group) -> int:
-    """Return the floor that applies unless `min_copies` lowers it: a majority of the replication factor."""
+def default_min_quorum(group: Group) -> int:
+    """Return the minimum quorum that applies unless `min_copies` lowers it: a majority of the replication factor."""
     return majority(group.factor)
 
 
-def floor_of(keyspace: str, group: Group, map: ShardMap) -> int:
-    """Return a keyspace's floor in a group. A raised replication factor counts once the group has it."""
-    known, floor = map.keyspaces.get(keyspace), highest_floor(group)
-    return min(known.floor, floor) if known else floor
+def min_quorum_of(keyspace: str, group: Group, map: ShardMap) -> int:
+    """Return a keyspace's minimum quorum in a group. A raised replication factor counts once the group has it."""
+    known, needed = map.keyspaces.get(keyspace), default_min_quorum(group)
+    return min(known.min_quorum, needed) if known else needed
 
 
-def floors_in(group: Group, map: ShardMap) -> list[int]:
-    """Return the ascending floors of the keyspaces that a group has or is about to get; at least one."""
+def min_quorums(group: Group, map: ShardMap) -> list[int]:
+    """Return the ascending minimum quorums of the keyspaces that a group has or is about to get; at least one."""
     arriving = [s for (_, to), shards in map.routes.items() if to == group.id for s in shards]
     shards = (*map.shards_of(group.id), *map.moving.get(group.id, ()), *arriving)
-    return sorted([floor_of(name, group, map) for name in {s.keyspace for s in shards} or {""}])
+    return sorted([min_quorum_of(name, group, map) for name in {s.keyspace for s in shards} or {""}])
 
 
 def write_quorum(members: int, group: Group) -> int:
     """Return the write quorum W for this many members: a majority of them, and of the factor if they are enough."""
-    return max(majority(members), min(members, highest_floor(group)))
+    return max(majority(members), min(members, default_min_quorum(group)))
 
 
 def members_up(group: Group, map: ShardMap) -> int:
@@ -43,7 +43,7 @@ def members_up(group: Group, map: ShardMap) -> int:
     return len(group.members) - sum([node.state is NodeState.DOWN for node in map.nodes_of(group)])
 
 
-def below_floor(group: Group, map: ShardMap, needed: int, silent: Iterable[str] = ()) -> str:
+def below_min_quorum(group: Group, map: ShardMap, needed: int, silent: Iterable[str] = ()) -> str:
     """Say which nodes keep a group from having `needed` copies, and what to do. `silent` members count as missing."""
     members = {member.node for member in group.members}
     down = {id for id, node in map.nodes.items() if node.state is NodeState.DOWN}

@@ -142,7 +142,7 @@ def test_a_handoff_ends_only_when_the_gain_is_on_a_majority() -> None:
 def the_last_member_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group shrinks to its live members, and their majority counts as QUORUM."""
     monkeypatch.setattr(failover, "_members_to_keep", lambda *_: 0)
-    monkeypatch.setattr(Requests, "_check_floor", lambda *_: None)
+    monkeypatch.setattr(Requests, "_check_min_quorum", lambda *_: None)
 
 
 @pytest.mark.slow
