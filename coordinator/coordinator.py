@@ -42,7 +42,7 @@ from coordinator.placement import Placement
 from coordinator.shards.handoff import HandoffDriver, with_finished_handoffs, with_shard_moves
 from coordinator.shards.layout import first_layout
 from coordinator.shards.ranges import RangeOrders, with_confirmed_ranges, without_unused
-from coordinator.shards.staging import with_reveal_steps
+from coordinator.shards.staging import with_rename_steps
 from coordinator.view import ClusterView
 
 MAP_KEY = "map"
@@ -437,7 +437,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
         map = change(map, view, nonce)
         if _identities(old) - _identities(map):
             break  # a stopped group was deleted: reply to that before its ranges are reused
-    map = with_factors(with_reveal_steps(map, view))
+    map = with_factors(with_rename_steps(map, view))
     if map.groups == old.groups:
         map = with_balance(map, view, nonce)
     map = with_shard_moves(map, view, nonce)

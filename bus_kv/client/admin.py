@@ -194,8 +194,8 @@ class Administration:
         """Give staged keyspaces their final names, all in one step. Return these names.
 
         Raises PreconditionFailed, and changes nothing, if a name is in use, unless `replace` is True or lists it. A
-        replaced keyspace is deleted with all its keys. After OutcomeUnknown the reveal may still take effect, and the
-        call can be repeated. Once the reveal has begun, the staged keyspaces can no longer be deleted.
+        replaced keyspace is deleted with all its keys. After OutcomeUnknown the rename may still take effect, and the
+        call can be repeated. Once the rename has begun, the staged keyspaces can no longer be deleted.
         """
         replaces = replace if isinstance(replace, bool) else [*as_many(replace, "replace")]
         fields = {"keyspaces": [*as_many(staged, "staged")], "replace": replaces}

@@ -133,7 +133,7 @@ class StageKeyspaceRequest(CreateKeyspaceRequest, kw_only=True):
     above_epoch: Annotated[int, Meta(ge=0, description=f"a whole number from 0 to {ABOVE_EPOCH_MAX}")] = 0
 
 
-class RevealRequest(AdminRequest):
+class RenameStagedRequest(AdminRequest):
     keyspaces: Annotated[list[str], Meta(min_length=1, description="a list of the names of staged keyspaces")]
     replace: Annotated[bool | list[str], Meta(description="true, false or a list of keyspaces")] = False
 

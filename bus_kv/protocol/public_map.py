@@ -96,7 +96,7 @@ class PublicNode(Struct, omit_defaults=True):
 
 
 class PublicStaging(Struct):
-    """Marks a keyspace that a restore fills. It gets the name `target` when it is revealed."""
+    """Marks a keyspace that a restore fills. It gets the name `target` when it is renamed."""
 
     target: str
     since_ms: int

@@ -226,12 +226,12 @@ class Staging:
     """Marks a keyspace that a restore fills under a temporary name (coordinator/shards/DESIGN.md)."""
 
     target: Id
-    """The name that the keyspace gets when it is revealed."""
+    """The name that the keyspace gets when it is renamed."""
     since_ms: TimeMs
     above_epoch: Count = 0
     """The groups of its shards need a higher epoch than this."""
     reveal: Count = 0
-    """Number of its reveal, once that is decided. Keyspaces that become visible together share it."""
+    """Number of its rename ("reveal" on the wire), once decided. Keyspaces that become visible together share it."""
     is_fenced: bool = False
     """Whether the logs have lost the replaced keyspaces, and `above_epoch` covers all writes to them."""
 
@@ -249,7 +249,7 @@ class Keyspace:
     """Distinguishes it from a deleted keyspace, or one of another cluster, with the same name and number."""
     staging: Staging | None = None
     is_restored: bool | None = None
-    """True if a restore has revealed it."""
+    """True if a restore has created it."""
     min_copies: Factor | None = None
     """An operator's lower minimum quorum."""
     history_s: Count | None = None
@@ -465,7 +465,7 @@ class ShardMap:
         return {name: k.staging for name, k in self.keyspaces.items() if k.staging}
 
     @cached_property
-    def reveal_targets(self) -> frozenset[str]:
+    def rename_targets(self) -> frozenset[str]:
         """The names that staged keyspaces are about to get. A keyspace with such a name is being replaced."""
         return frozenset(staging.target for staging in self.staged.values() if staging.reveal)
 

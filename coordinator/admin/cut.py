@@ -138,7 +138,7 @@ def _obstacle(map: ShardMap, view: ClusterView) -> str:
             return f"group {group.id} has no primary"
     if map.changing:
         return f"shard {map.changing[0].id} is {map.changing[0].state}"
-    return "a restore is replacing keyspaces" if map.reveal_targets else ""
+    return "a restore is replacing keyspaces" if map.rename_targets else ""
 
 
 def _void(reason: str) -> BusKVError:

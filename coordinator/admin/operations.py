@@ -414,7 +414,7 @@ def _changes(old: ShardMap, new: ShardMap) -> list[str]:
     for id in () if old.shards is new.shards else sorted(old.shards.keys() - new.shards.keys()):
         heir = new.merged.get(id)
         changes.append(f"shard {id} is {f'merged into {heir}' if heir else 'deleted'}")
-    for name in sorted(old.reveal_targets - new.reveal_targets):
+    for name in sorted(old.rename_targets - new.rename_targets):
         changes.append(f"keyspace {name} is restored")
     for id, group in new.groups.items():
         if id not in old.groups or old.groups[id].members != group.members:

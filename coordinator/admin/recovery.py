@@ -119,7 +119,7 @@ def restored_map(old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Call
             groups[id] = replace(again, attempts=(*again.attempts, *sorted(promises)))
     # Do not resume deletions: the range may have been created again. The logs will report what exists.
     deleted = [shard for shard in newest.changing if shard.state is ShardState.DELETED]
-    deleted = [shard for shard in deleted if shard.keyspace not in newest.reveal_targets]
+    deleted = [shard for shard in deleted if shard.keyspace not in newest.rename_targets]
     return replace(
         newest,
         shards=newest.shards | {s.id: replace(s, state=ShardState.OK, since=0) for s in deleted},
@@ -270,7 +270,7 @@ def _assigned(shard: Shard, owners: list[tuple[Ranges, _Owner]], map: ShardMap) 
             is_deleted = shard.state is ShardState.DELETED and shard.group == owner.group
             return shard if is_deleted and not owner.taker else replace(shard, **owner._asdict())
     is_free = not any(ranges & Ranges(tokens) for ranges, _ in owners)
-    is_replaced = shard.state is ShardState.DELETED and shard.keyspace in map.reveal_targets
+    is_replaced = shard.state is ShardState.DELETED and shard.keyspace in map.rename_targets
     return shard if (shard.state is ShardState.NEW or is_replaced) and is_free else None
 
 

@@ -53,7 +53,7 @@ from coordinator.groups.roles import is_stopped
 from coordinator.shards import layout
 from coordinator.shards.handoff import Merge, destination, with_target, without_targets
 from coordinator.shards.layout import Deletion
-from coordinator.shards.staging import revealed_as, staging_of, with_reveal, with_staged
+from coordinator.shards.staging import renamed_to, staging_of, with_rename, with_staged
 from coordinator.view import Change, ClusterView
 
 Result: TypeAlias = Struct | Mapping[str, object] | BusKVError
@@ -437,14 +437,14 @@ class Admin:
         change = partial(with_staged if staging else layout.with_keyspace, name, new)
         return self._change("create_keyspace", name, change, created)
 
-    def _reveal_keyspaces(self, request: admin.RevealRequest, _map: ShardMap) -> Check:
+    def _reveal_keyspaces(self, request: admin.RenameStagedRequest, _map: ShardMap) -> Check:
         names = [*dict.fromkeys(request.keyspaces)]
 
         def check(map: ShardMap) -> Result | None:
-            revealed = [revealed_as(name, map) for name in names]
-            return {"keyspaces": revealed} if all(revealed) else None
+            renamed = [renamed_to(name, map) for name in names]
+            return {"keyspaces": renamed} if all(renamed) else None
 
-        return self._change("reveal_keyspaces", "", partial(with_reveal, names, request.replace), check)
+        return self._change("reveal_keyspaces", "", partial(with_rename, names, request.replace), check)
 
     def _check_room(self, map: ShardMap) -> None:
         """Refuse a map that may not fit into one message. A tenth stays free, because failovers enlarge records."""
@@ -553,7 +553,7 @@ _VERBS = {
     "config": _verb(admin.ConfigRequest, Admin._config),
     "create_keyspace": _verb(admin.CreateKeyspaceRequest, Admin._create_keyspace),
     "stage_keyspace": _verb(admin.StageKeyspaceRequest, Admin._create_keyspace),
-    "reveal_keyspaces": _verb(admin.RevealRequest, Admin._reveal_keyspaces),
+    "reveal_keyspaces": _verb(admin.RenameStagedRequest, Admin._reveal_keyspaces),
     "move": _verb(admin.MoveRequest, Admin._move),
     "drain": _verb(admin.AboutNode, Admin._drain),
     "undrain": _verb(admin.AboutNode, Admin._undrain),

@@ -71,7 +71,7 @@ def with_keyspace(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView,
     """Add a keyspace and spread its NEW shards over the groups. Raises PreconditionFailed, ShardUnavailable."""
     deleted = [s for s in old.changing if (s.keyspace, s.state) == (name, ShardState.DELETED)]
     exists = name in old.keyspaces and not old.keyspaces[name].is_deleted
-    if exists or _has_to_wait(deleted, old, view) or name in old.keyspaces or name in old.reveal_targets:
+    if exists or _has_to_wait(deleted, old, view) or name in old.keyspaces or name in old.rename_targets:
         return old
     was = [known for known in old.was if known.keyspace == name]
     same = [known for known in was if known.policy == new.settings.policy]
@@ -359,9 +359,9 @@ class Deletion:
     def change(self, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
         """Mark the shards DELETED once they are counted. Raises PreconditionFailed, ShardUnavailable."""
         shards = [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]
-        revealed = {name for name, staging in map.staged.items() if staging.reveal}
+        renamed = {name for name, staging in map.staged.items() if staging.reveal}
         own = {self._keyspace, *[shard.keyspace for shard in shards]}
-        if not self._group and own & (revealed | map.reveal_targets):
+        if not self._group and own & (renamed | map.rename_targets):
             raise PreconditionFailed(
                 f"{self._what} is part of a restore that is becoming visible, which cannot be undone: "
                 "wait for it; see `bus-kv doctor`"

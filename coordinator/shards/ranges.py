@@ -157,7 +157,7 @@ def with_confirmed_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
             continue  # it confirms another order: a store that loses data reuses versions (R10)
         deleted, new = _ordered(group, map, reply.version)
         # The shards of a replaced keyspace stay until the rename, so that requests wait (S4).
-        deleted = [shard for shard in deleted if shard.keyspace not in map.reveal_targets]
+        deleted = [shard for shard in deleted if shard.keyspace not in map.rename_targets]
         map = without_records(deleted, with_shards(new, map, **AT_REST), view)
         map = with_record(replace(group, reconcile=""), map) if group.reconcile else map
     return map

@@ -1,8 +1,8 @@
-"""Stages and reveals keyspaces (DESIGN.md, "Staged keyspaces").
+"""Stages and renames keyspaces (DESIGN.md, "Staged keyspaces").
 
-A restore fills a keyspace under a temporary name. A *reveal* gives one or more staged keyspaces their final names in
-one compare-and-set, and removes the keyspaces that had those names. `with_reveal` records the intent. All further
-steps follow from the map (`with_reveal_steps`), so any coordinator can continue.
+A restore fills a keyspace under a temporary name. A *rename* gives one or more staged keyspaces their final names in
+one compare-and-set, and removes the keyspaces that had those names. `with_rename` records the intent. All further
+steps follow from the map (`with_rename_steps`), so any coordinator can continue.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ def staging_of(request: StageKeyspaceRequest, map: ShardMap, now_ms: int) -> Sta
 def with_staged(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Add a staged keyspace, and raise `last_epoch` (S2). Raises PreconditionFailed, ShardUnavailable."""
     assert new.settings.staging is not None
-    if revealed_as(name, old):
-        raise PreconditionFailed(f"keyspace {name} has been revealed already")
+    if renamed_to(name, old):
+        raise PreconditionFailed(f"keyspace {name} has been renamed already")
     raised = replace(old, last_epoch=max(old.last_epoch, new.settings.staging.above_epoch))
     map = with_keyspace(name, new, raised, view, nonce)
     if map is raised:
@@ -45,7 +45,7 @@ def with_staged(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, n
     return replace(map, keyspaces=map.keyspaces | {name: keyspace})
 
 
-def revealed_as(name: str, map: ShardMap) -> str | None:
+def renamed_to(name: str, map: ShardMap) -> str | None:
     """Return the final name of a keyspace that was staged under this name. Its identity is derived from that name."""
     identity = crc32(name.encode())
     found = (own for own, k in map.keyspaces.items() if k.identity == identity and not k.staging)
@@ -55,21 +55,21 @@ def revealed_as(name: str, map: ShardMap) -> str | None:
 # ---- record the intent (S3) ----
 
 
-def with_reveal(
+def with_rename(
     names: list[str], replaces: bool | list[str], map: ShardMap, view: ClusterView, _nonce: Callable[[], str]
 ) -> ShardMap:
-    """Record a reveal, or wait for an earlier one with the same targets. Raises a BusKVError to refuse it."""
+    """Record a rename, or wait for an earlier one with the same targets. Raises a BusKVError to refuse it."""
     staged = {name: map.staged[name] for name in names if name in map.staged}
     for name in names:
         is_staged = name in staged and not map.keyspaces[name].is_deleted
-        if not is_staged and not revealed_as(name, map):
+        if not is_staged and not renamed_to(name, map):
             raise KeyspaceUnknown(f"there is no staged keyspace {name[:66]!r}; see `bus-kv keyspaces list`")
     targets = {staging.target for staging in staged.values()}
     if len(targets) < len(staged):
         raise MalformedRequest("two of the staged keyspaces would get the same name")
     existing = sorted(targets & map.keyspaces.keys())
     is_deleting = any(map.keyspaces[target].is_deleted for target in existing)
-    if not staged or targets & map.reveal_targets:
+    if not staged or targets & map.rename_targets:
         return map
     check_running(sorted(_groups(_shards([*staged, *existing], map))), map, view)
     if is_deleting or awaits_logs(map):
@@ -88,8 +88,8 @@ def with_reveal(
 # ---- lose the old ranges, fence, rename (S4–S6) ----
 
 
-def with_reveal_steps(map: ShardMap, view: ClusterView) -> ShardMap:
-    """Advance every recorded reveal by one step."""
+def with_rename_steps(map: ShardMap, view: ClusterView) -> ShardMap:
+    """Advance every recorded rename by one step."""
     if awaits_logs(map):
         return map
     for number in sorted({staging.reveal for staging in map.staged.values()} - {0}):

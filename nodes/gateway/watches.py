@@ -408,7 +408,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     keyspace = map.keyspaces.get(request.keyspace)
     if keyspace is None or keyspace.is_deleted:
         raise no_keyspace(request.keyspace)
-    if request.keyspace in map.reveal_targets:
+    if request.keyspace in map.rename_targets:
         raise being_replaced(request.keyspace)
     if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
         anew = Cursor(cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)])

@@ -106,7 +106,7 @@ class Handoffs(TimedComponent):
         if replica is None:
             return
         map = self._node.map
-        replaced = map.ranges_of([s for name in map.reveal_targets for s in map.ordered(name)])
+        replaced = map.ranges_of([s for name in map.rename_targets for s in map.ordered(name)])
         if change.handoff.number and change.lose:
             self._prepare_loss(replica, order, change.handoff)
         elif lost := change.lose & replaced & replica.store.ranges.end:

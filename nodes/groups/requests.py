@@ -239,7 +239,7 @@ class Requests:
                 raise NotPrimary(f"group {group} is not served here; read the map")
             if node.map.format < FORMAT and not replica.not_serving(request.epoch):  # only a primary surely has a map
                 require_kinds(node.map.format, request.batch.kinds)
-            if keyspace in node.map.reveal_targets and _deletes(request):
+            if keyspace in node.map.rename_targets and _deletes(request):
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
             self._check_min_quorum(replica.log, keyspace, request)
@@ -526,7 +526,7 @@ def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace])
         elif isinstance(query, HistoryRequest):
             request.query = replace(query, key=known[keyspace].token_of(query.key))
         elif isinstance(query, ImportRequest):
-            # So no repeat of an import can follow a client's delete: a reveal begins new epochs (S5).
+            # So no repeat of an import can follow a client's delete: a rename begins new epochs (S5).
             if (staging := known[keyspace].staging) is None or staging.reveal:
                 raise PreconditionFailed(f"only a restore imports, and keyspace {keyspace} is not staged; use put")
             request.query = replace(query, prefix=known[keyspace].prefix)

@@ -298,7 +298,7 @@ class SqlGateway:
             if group is not None:
                 own = shards.setdefault(map.groups[group].primary, {}).setdefault(group, [])
                 own.append(ShardBounds(*tokens, shard.keyspace, shard.id))
-            elif shard.keyspace in map.reveal_targets:
+            elif shard.keyspace in map.rename_targets:
                 self._abort(attempt, being_replaced(shard.keyspace))
                 return
             elif shard.state not in (ShardState.NEW, ShardState.DELETED):

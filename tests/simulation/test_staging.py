@@ -150,15 +150,15 @@ class Restore:
         assert restored["version"][0] > ABOVE_EPOCH, "S2"
 
         faults.begin()
-        reveal = self.order("reveal_keyspaces", keyspaces=[STAGED], replace=True)
+        rename = self.order("reveal_keyspaces", keyspaces=[STAGED], replace=True)
         self.load(random.randint(0, 200))
         end_ns = self.world.now_ns + SECOND_NS
-        self.until(lambda: self.has_seen_new or self.world.now_ns > end_ns, reveal)
+        self.until(lambda: self.has_seen_new or self.world.now_ns > end_ns, rename)
         self.world.run_until(self.world.now_ns + 50 * MILLISECOND_NS)
         faults.heal()
         # The shortened timeouts of a shape can keep a handoff from ever finding a pause in the load.
         self.is_stopped = True
-        self.until(lambda: not self.open and not cluster.map().staged, reveal)
+        self.until(lambda: not self.open and not cluster.map().staged, rename)
         self.load(100)
         self.is_stopped = True
         self.until(lambda: not self.open)
@@ -215,7 +215,7 @@ def staged_in(group: str, **fields: Any) -> Stage:
     return stage
 
 
-def reveal(stage: Stage) -> None:
+def rename(stage: Stage) -> None:
     stage.cluster.order(stage.client, "reveal_keyspaces", keyspaces=[STAGED], replace=True)
 
 
@@ -236,8 +236,8 @@ def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(waits: bool, monk
     world.run_until(world.now_ns + SECOND_NS, done=lambda: bool(decider.store.locks.end.decisions))
     stage.executor.crash()
     monkeypatch.setattr("nodes.gateway.transactions.INTENT_TIMEOUT_NS", SECOND_NS)
-    reveal(stage)
-    stage.until(lambda: not cluster.map().staged and not stage.is_locked, "the reveal")
+    rename(stage)
+    stage.until(lambda: not cluster.map().staged and not stage.is_locked, "the rename")
     assert (stage.request("get", keyspace="other", key="z").get("value") == b"1") is waits
 
 
@@ -248,8 +248,8 @@ def test_a_gateway_with_the_old_map_deletes_and_scans_the_new_keyspace(policy: s
     cluster, node = stage.cluster, stage.executor.machine
     assert isinstance(node, NodeMachine)
     before = cluster.map()
-    reveal(stage)
-    stage.until(lambda: not cluster.map().staged and cluster.is_at_rest, "the reveal")
+    rename(stage)
+    stage.until(lambda: not cluster.map().staged and cluster.is_at_rest, "the rename")
     node.map = node.gateway.map = replace(before, groups=cluster.map().groups)
     fields = {"ops": [{"op": "delete_prefix", "prefix": "t"}]}
     handle = stage.send("batch", fields, only=stage.executor.name)
@@ -262,11 +262,11 @@ def test_a_gateway_with_the_old_map_deletes_and_scans_the_new_keyspace(policy: s
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [slow(1), 2, slow(3), 4, slow(5)])
 @pytest.mark.parametrize("loss", ["coordinator", "map"])
-def test_a_reveal_ends_without_its_client_whenever_it_is_interrupted(loss: str, changes: int) -> None:
+def test_a_rename_ends_without_its_client_whenever_it_is_interrupted(loss: str, changes: int) -> None:
     stage = staged_in("g2", above_epoch=ABOVE_EPOCH)
     cluster, world = stage.cluster, stage.world
     version = cluster.map().map_version + changes
-    reveal(stage)
+    rename(stage)
     world.run_until(world.now_ns + SECOND_NS, done=lambda: cluster.map().map_version >= version)
     if loss == "map":
         world.run_until(world.now_ns + 9 * MILLISECOND_NS)  # nodes hear of the change
@@ -277,7 +277,7 @@ def test_a_reveal_ends_without_its_client_whenever_it_is_interrupted(loss: str, 
         world.run_until(world.now_ns + 3 * SECOND_NS)
         cluster.order(stage.client, "restore")
     handle = stage.send("get", {"key": "total"})
-    stage.until(lambda: not cluster.map().staged and handle in stage.outcomes, "the reveal")
+    stage.until(lambda: not cluster.map().staged and handle in stage.outcomes, "the rename")
     outcome = stage.outcomes[handle]
     assert outcome.retriable if isinstance(outcome, BusKVError) else outcome["value"]
     stage.until(lambda: cluster.is_at_rest, "rest")
@@ -301,7 +301,7 @@ def test_a_store_that_falls_back_behind_the_skipped_epochs_is_restored() -> None
 def test_a_watch_and_a_delete_prefix_wait_instead_of_finding_no_keys() -> None:
     stage = staged_in("g3")
     cluster, world = stage.cluster, stage.world
-    reveal(stage)
+    rename(stage)
     world.run_until(world.now_ns + SECOND_NS, done=lambda: cluster.map().staged[STAGED].is_fenced)
     cluster.coordinators[0].crash()
     watch = stage.send("changes", {"values": True, "prefix": "total"})

@@ -34,7 +34,7 @@ def without_holders(records: Any) -> Any:
 
 @asynccontextmanager
 async def locks_carried(db: Client, staged: Mapping[str, str]) -> AsyncIterator[None]:
-    """Pause the locks of keyspaces, and copy their holders to the staged ones that the block reveals (L8)."""
+    """Pause the locks of keyspaces, and copy their holders to the staged ones that the block renames (L8)."""
     existing = (await db.map()).keyspaces
     count = partial(patiently, db.count, prefix=PREFIX, consistency="quorum")
     used = [name for name in staged if name in existing and await count(keyspace=name)]
@@ -55,7 +55,7 @@ async def locks_carried(db: Client, staged: Mapping[str, str]) -> AsyncIterator[
                 await pause()
         yield
     except BusKVError as error:
-        for name in used if error.definite else ():  # otherwise the reveal may still come
+        for name in used if error.definite else ():  # otherwise the rename may still come
             with suppress(BusKVError):
                 await db.delete(PAUSED, keyspace=name)
         raise

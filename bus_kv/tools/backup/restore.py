@@ -1,4 +1,4 @@
-"""Restores keyspaces: fills hidden ones from a backup, and reveals them in one step (DESIGN.md, "Restore")."""
+"""Restores keyspaces: fills hidden ones from a backup, and renames them in one step (DESIGN.md, "Restore")."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def restore(
     done, total = 0, sum(file.rows for chain in files.values() for file in chain)
     staged: dict[str, asyncio.Future[str]] = {}
     results: dict[str, Restored] = {}
-    is_revealing = False
+    is_renaming = False
     try:
         # All are staged first, so that a refusal comes before the long work.
         for name, target in names.items():
@@ -88,15 +88,15 @@ async def restore(
                     advance(done := done + file.rows, total)
             finally:
                 reading.cancel()
-        for filled in staged.values():  # a count waits for the index, which a revealed keyspace should have
+        for filled in staged.values():  # a count waits for the index, which a renamed keyspace should have
             await patiently(db.count, keyspace=filled.result(), consistency="quorum")
         replaced = await _replaceable(db, names.values(), replace)
         async with locks_carried(db, {target: staged[name].result() for name, target in names.items()}):
-            is_revealing = True
+            is_renaming = True
             await db.reveal_keyspaces([own.result() for own in staged.values()], replace=replaced)
     except BaseException as error:
         is_refused = isinstance(error, BusKVError) and error.definite
-        if not await _abandon(db, staged.values()) and is_revealing and not is_refused:
+        if not await _abandon(db, staged.values()) and is_renaming and not is_refused:
             raise OutcomeUnknown(
                 "the restore had begun its last step, which the coordinator completes: when "
                 "`bus-kv doctor` shows no line `restore`, the restored keyspaces are in effect"
@@ -106,7 +106,7 @@ async def restore(
 
 
 async def _abandon(db: Client, staged: Iterable[asyncio.Future[str]]) -> bool:
-    """Delete staged keyspaces. Return whether any is deleted, which rules out a reveal."""
+    """Delete staged keyspaces. Return whether any is deleted, which rules out a rename."""
 
     async def delete(name: asyncio.Future[str]) -> None:
         async with asyncio.timeout(CLEANUP_S):

@@ -137,15 +137,15 @@ async def test_a_restore_frees_a_lock_only_when_its_holder_has_stopped(
 async def test_the_last_step_of_a_restore_delays_acquisitions_and_releases(
     cluster: Cluster, db: Client, space: str, tmp_path: Path, language: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reveal = db.reveal_keyspaces
+    rename = db.reveal_keyspaces
 
-    async def reveal_late(*arguments: Any, **options: Any) -> object:
+    async def rename_late(*arguments: Any, **options: Any) -> object:
         assert (await call(runner, "lock", "other", ttl_ms=LONG_MS, only_tries=True))["error"] == "SHARD_UNAVAILABLE"
         await call(runner, "unlock")
-        return await reveal(*arguments, **options)
+        return await rename(*arguments, **options)
 
     await back_up(db, space, tmp_path)
-    monkeypatch.setattr(db, "reveal_keyspaces", reveal_late)
+    monkeypatch.setattr(db, "reveal_keyspaces", rename_late)
     async with connected(cluster, language, keyspace=space) as runner:
         await call(runner, "lock", "job", ttl_ms=LONG_MS)
         await replace(db, space, tmp_path)

@@ -24,7 +24,7 @@ PAUSE_S = 0.005
 
 
 @pytest.mark.slow
-async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(cluster: Cluster, db: Client) -> None:
+async def test_a_staged_keyspace_is_hidden_until_it_is_renamed(cluster: Cluster, db: Client) -> None:
     staged = await db.stage_keyspace("orders", above_epoch=ABOVE_EPOCH, split_at=["m"])
     left = await db.stage_keyspace("orders")
     receipt = await db.put("k", "v", keyspace=staged, ttl_ms=3_600_000)
@@ -129,7 +129,7 @@ async def test_a_replacement_under_load_survives_a_kill_in_the_middle(
         async def has_written(is_new: bool) -> bool:
             return any(was_new is is_new for was_new, _ in load.puts.values())
 
-        async def is_revealing() -> bool:
+        async def is_renaming() -> bool:
             return next(iter((await db.map()).staged.values())).revealing
 
         async with asyncio.TaskGroup() as tasks:
@@ -137,15 +137,15 @@ async def test_a_replacement_under_load_survives_a_kill_in_the_middle(
                 tasks.create_task(work)
             try:
                 await until(lambda: has_written(False))
-                # The paused primary keeps the reveal from finishing before the kill.
+                # The paused primary keeps the rename from finishing before the kill.
                 primary = await cluster.primary("s2")
                 cluster.pause(primary)
-                reveal = tasks.create_task(db.reveal_keyspaces([staged], replace=True))
-                await until(is_revealing)
+                rename = tasks.create_task(db.reveal_keyspaces([staged], replace=True))
+                await until(is_renaming)
                 if victim == "primary":
                     cluster.restart(primary)
                 else:
-                    reveal.cancel()
+                    rename.cancel()
                     cluster.restart("c1")
                     cluster.resume(primary)
                 await until(lambda: has_written(True))

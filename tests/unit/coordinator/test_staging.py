@@ -1,4 +1,4 @@
-"""The coordinator's decisions about staged keyspaces. simulation/test_staging.py runs whole reveals."""
+"""The coordinator's decisions about staged keyspaces. simulation/test_staging.py runs whole renames."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_the_rename_waits_for_the_loss_and_then_for_a_higher_epoch(cluster: Clus
     replies = cluster.send("reveal_keyspaces", keyspaces=[A], replace=True)
     cluster.settle()
     assert cluster.map.groups["g2"].state is GroupState.ACTIVE
-    # A failover gives writes to the old keyspace a higher epoch, after the reveal has begun.
+    # A failover gives writes to the old keyspace a higher epoch, after the rename has begun.
     groups = cluster.map.groups | {"g1": a_group(epoch=50)}
     cluster.map, cluster.stalled = replace(cluster.map, groups=groups, last_epoch=50), {"g2"}
     cluster.settle()
@@ -153,7 +153,7 @@ def test_the_rename_waits_for_the_loss_and_then_for_a_higher_epoch(cluster: Clus
     assert cluster.map.groups["g2"].epoch > 50
 
 
-def test_a_reveal_that_has_begun_holds_its_keyspaces_and_names(cluster: Cluster) -> None:
+def test_a_rename_that_has_begun_holds_its_keyspaces_and_names(cluster: Cluster) -> None:
     cluster.stage(A, "k", group="g2")
     cluster.stage(B, "k", group="g1")
     assert cluster.ask("reveal_keyspaces", keyspaces=[A, B]) == "MALFORMED_REQUEST"
@@ -174,7 +174,7 @@ def test_a_reveal_that_has_begun_holds_its_keyspaces_and_names(cluster: Cluster)
     assert cluster.ask("reveal_keyspaces", keyspaces=[A]) == "KEYSPACE_UNKNOWN"
 
 
-def test_a_keyspace_that_is_deleted_or_lacks_a_shard_is_not_revealed(cluster: Cluster) -> None:
+def test_a_keyspace_that_is_deleted_or_lacks_a_shard_is_not_renamed(cluster: Cluster) -> None:
     cluster.stage(A, "k", split_at=["m"])
     cluster.ask("delete_shard", shard="k-2")
     assert cluster.ask("reveal_keyspaces", keyspaces=[A]) == "PRECONDITION_FAILED"
