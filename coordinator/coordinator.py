@@ -35,8 +35,8 @@ from coordinator.balance.shards import with_factors
 from coordinator.context import CoordinatorConfig, CoordinatorContext
 from coordinator.groups.detector import Detector, Monitor
 from coordinator.groups.failover import Failovers, groups_below_min_quorum, next_groups, nodes_to_poll
+from coordinator.groups.log_ends import LogEndRecorder
 from coordinator.groups.roles import new_epochs, with_write_quorums
-from coordinator.groups.witness import Witness
 from coordinator.lease import Lease
 from coordinator.placement import Placement
 from coordinator.shards.handoff import HandoffDriver, with_finished_handoffs, with_shard_moves
@@ -73,7 +73,7 @@ class CoordinatorMachine:
         self._detector = Detector(knobs, settings_of(ShardMap(), knobs))
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
         self._failovers = Failovers(context)
-        self._witness = Witness(context)
+        self._log_ends = LogEndRecorder(context)
         self._range_orders = RangeOrders(context)
         self._handoffs = HandoffDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
@@ -346,7 +346,7 @@ class CoordinatorMachine:
         if not self.lease.active or map is None:
             return
         self._failovers.repeat_activation(beat.node, map)
-        self._witness.on_heartbeat(beat, map)
+        self._log_ends.on_heartbeat(beat, map)
         # Nodes learn of a newer map from each other, but only if one of them received it.
         versions = [other.map_version for id, other in view.beats.items() if id not in view.down]
         if max(versions, default=-1) < map.map_version:

@@ -141,7 +141,7 @@ class Context:
         """The groups with amnesia. The replicas share this object."""
         self.amnesia_epoch = 0
         """`Amnesia.epoch`."""
-        self.awaits_witness = False
+        self.awaits_stored_ends = False
         """Whether the log has yet to be compared with the store. Until then no replica is sealed or opened."""
         self._effects: list[Effect] = []
         self._after_append: list[Callable[[], None]] = []
@@ -187,7 +187,7 @@ class Context:
         self.when_durable(lambda: None)
 
     def may_have_forgotten(self, group: Group) -> bool:
-        """Return whether this node may have had a replica of the group that neither its disk nor a witness knows."""
+        """Return whether this node may have had a replica of the group that neither its disk nor the map store knows."""
         if not self.amnesia_epoch:
             return bool(self.amnesia)
         last = group.served

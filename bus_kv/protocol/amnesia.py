@@ -1,8 +1,8 @@
 """Amnesia: a log that has forgotten entries or promises which its node has acknowledged (R15, R16).
 
 A damaged write-ahead log, or an older copy of the data directory, leaves a log that is valid but too short. So two
-*witnesses* remember how far each log had come: a note on the node's own disk (nodes/storage/note.py), and a key in the
-map's store (coordinator/groups/witness.py). A replica that may have forgotten something is a source of entries, but
+places record how far each log had come: a note on the node's own disk (nodes/storage/note.py), and a key in the
+map's store (coordinator/groups/log_ends.py). A replica that may have forgotten something is a source of entries, but
 has no vote (nodes/groups/amnesia.py).
 
 Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (2018).
@@ -19,7 +19,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Count, Id, Position, Text, shaped
 
 AMNESIA_FORMAT = 3
-"""The first format with witnesses. An older coordinator would count the seal of a replica with amnesia."""
+"""The first format that records log ends. An older coordinator would count the seal of a replica with amnesia."""
 ENDS_KEY = "ends"
 """The key in the map's store."""
 
@@ -55,7 +55,7 @@ NO_END = DurableEnd(0, (0, 0))
 
 
 def stored_ends(document: dict[str, Any] | None) -> dict[str, DiskEnds]:
-    """Decode the value of ENDS_KEY, by node. A missing or unreadable value witnesses nothing."""
+    """Decode the value of ENDS_KEY, by node. A missing or unreadable value proves nothing."""
     try:
         return shaped((document or {}).get("nodes", {}), dict[Id, DiskEnds])
     except MalformedRequest:
@@ -63,11 +63,11 @@ def stored_ends(document: dict[str, Any] | None) -> dict[str, DiskEnds]:
 
 
 def amnesia_after(
-    found: Mapping[str, DurableEnd], witnessed: Mapping[str, DurableEnd], before: AmnesiaByGroup
+    found: Mapping[str, DurableEnd], recorded: Mapping[str, DurableEnd], before: AmnesiaByGroup
 ) -> AmnesiaByGroup:
     """Return the amnesia of a disk that has gone back, added to that from `before`.
 
-    It covers all groups. A witness is not always current, so it proves a loss, but not that the rest is intact.
+    It covers all groups. A record is not always current, so it proves a loss, but not that the rest is intact.
     """
-    lasts = [*before.items(), *[(group, end.last) for ends in (found, witnessed) for group, end in ends.items()]]
+    lasts = [*before.items(), *[(group, end.last) for ends in (found, recorded) for group, end in ends.items()]]
     return dict(sorted(lasts))  # the last item of a group is its greatest

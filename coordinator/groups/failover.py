@@ -592,7 +592,7 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
             continue
         nodes |= _awaited(group, view)
         if view.down and len(group.members) < group.factor:
-            # Few disks have each write now, so their witness should be current (R16).
+            # Few disks have each write now, so their recorded log ends should be current (R16).
             nodes |= {m.node for m in group.members if view.is_up(m)}
         if better := better_placed(group, map, view):
             nodes |= {group.primary, *(m.node for m in better)}

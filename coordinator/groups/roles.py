@@ -103,7 +103,7 @@ class Seals:
         """Whether the seals intersect every majority, so that the newest of these logs has every committed entry.
 
         A member with amnesia may have been the only one of them with an entry. If too few others are left, it counts
-        when all members are sealed, and one of their logs has all that a witness knows of. That never holds for a
+        when all members are sealed, and one of their logs reaches every recorded log end. That never holds for a
         single member (R15).
         """
         last = self.group.served

@@ -1,4 +1,4 @@
-"""A node's side of amnesia: it compares its log with the store's witness, and withholds its votes (R15, R16).
+"""A node's side of amnesia: it compares its log with the ends in the map store, and withholds its votes (R15, R16).
 
 A replica with amnesia may lack entries that it has acknowledged, and may have forgotten promises. So it acknowledges
 nothing, which also withholds read-index rounds and leases, and its reply to a seal says that it is no vote. It still
@@ -20,7 +20,7 @@ from nodes.replication.log import ReplicatedLog
 
 
 class AmnesiaGuard(TimedComponent):
-    """Keeps `Context.amnesia`, `amnesia_epoch` and `awaits_witness`."""
+    """Keeps `Context.amnesia`, `amnesia_epoch` and `awaits_stored_ends`."""
 
     def __init__(
         self, node: Context, refresh_map: Callable[[Callable[[bool], None]], None], beat: Callable[[], None]
@@ -31,13 +31,13 @@ class AmnesiaGuard(TimedComponent):
         self._found: dict[str, DurableEnd] = {}
         """The ends of the logs when the process started."""
         self.correlation = node.next_correlation()
-        """That of all reads of the witness. Any reply will do, because this node reports no ends before it."""
+        """That of all reads of the stored ends. Any reply will do, because this node reports no ends before it."""
 
     def start(self) -> None:
         """Begin the check. It normally ends before the node runs, while it waits for another process with its id."""
         node = self._node
         self._found = {id: DurableEnd(replica.log.epoch, replica.log.last) for id, replica in node.replicas.items()}
-        node.awaits_witness = True
+        node.awaits_stored_ends = True
         self._read_ends()
         if node.amnesia:
             self._announce("its log has lost its end")
@@ -54,10 +54,10 @@ class AmnesiaGuard(TimedComponent):
     def on_stored(self, stored: Stored) -> None:
         """Compare the log with the ends that this disk had reported before the process started."""
         node = self._node
-        if stored.failure is not None or not node.awaits_witness:
+        if stored.failure is not None or not node.awaits_stored_ends:
             return
         self.timers.stop("ends")
-        node.awaits_witness = False
+        node.awaits_stored_ends = False
         own = stored_ends(stored.document).get(node.config.id)
         if own is None or own.incarnation != node.config.incarnation:
             return

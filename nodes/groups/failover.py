@@ -65,7 +65,7 @@ class Failover:
         From the promise on, this replica acknowledges nothing to the old primary. So the report is final: every entry
         that commits with the help of this disk, even later, is in it.
         """
-        if self._node.awaits_witness:
+        if self._node.awaits_stored_ends:
             return  # the coordinator asks again
         group = seal.record
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
@@ -113,7 +113,7 @@ class Failover:
     def on_open(self, request: Open, reply: Reply[Opened]) -> None:
         """Catch up with the newest sealed log, then open the epoch as its primary."""
         group, amnesia_epoch = request.record, self._node.amnesia_epoch
-        if self._node.awaits_witness or (self._node.amnesia and not amnesia_epoch):
+        if self._node.awaits_stored_ends or (self._node.amnesia and not amnesia_epoch):
             return  # the coordinator asks again
         if group.epoch <= amnesia_epoch:  # it may have opened this epoch before, even without a replica now (R7)
             reply(Refused(SUPERSEDED, promised=(amnesia_epoch, "")))

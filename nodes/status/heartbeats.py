@@ -225,7 +225,7 @@ def _report(replica: Replica, node: Context) -> ReplicaReport:
         log.clock_ms if log.is_active else 0,
         replica.copied,
         replica.shard_sizes.report(node.map) if log.is_active else None,
-        None if node.awaits_witness or amnesia else durable,
+        None if node.awaits_stored_ends or amnesia else durable,
         amnesia,
         replica.key_memory_max,
     )

@@ -1,4 +1,4 @@
-"""The file `log.note`: a witness of how far the log had come (bus_kv/protocol/amnesia.py, R16).
+"""The file `log.note`: a record of how far the log had come (bus_kv/protocol/amnesia.py, R16).
 
 SQLite ends its WAL silently at the first bad byte, and cannot tell damage from a commit that a power loss has torn. The
 note can. It is written after each commit, so it never claims more than was durable. It has no fsync of its own on the
@@ -52,7 +52,7 @@ class LogNote(Struct, array_like=True):
 
 
 def read_note(directory: Path) -> LogNote | None:
-    """Return the newest intact note. A missing or unreadable file witnesses nothing."""
+    """Return the newest intact note. A missing or unreadable file proves nothing."""
     try:
         data = (directory / NOTE_NAME).read_bytes()
     except OSError:
@@ -70,7 +70,7 @@ def read_note(directory: Path) -> LogNote | None:
 class NoteWriter:
     """Writes notes for one thread, and syncs them in another.
 
-    It ignores errors of the disk: an outdated note is only a weaker witness, and the log reports the disk's failure.
+    It ignores errors of the disk: an outdated note is only weaker evidence, and the log reports the disk's failure.
     """
 
     def __init__(self, directory: Path, first: LogNote) -> None:

@@ -292,13 +292,13 @@ class _KeyHistory:
                         return True
             return False
 
-        seen_ns, witness = NEVER_NS, None
+        seen_ns, reader = NEVER_NS, None
         for i in reversed(range(1, len(self._states))):
             row = self._states[i]
             if i in first_seen and first_seen[i][0] < seen_ns:
-                seen_ns, witness = first_seen[i]
+                seen_ns, reader = first_seen[i]
             if seen_ns < (writers[i][0].invoked_ns if writers.get(i) else row.effective_ns or 0):
-                raise _NotLinearizable(f"[{witness}] saw the future: {row}")
+                raise _NotLinearizable(f"[{reader}] saw the future: {row}")
             if i in writers:
                 writers[i] = [call for call in reversed(writers[i]) if call.invoked_ns <= seen_ns]
                 if not assign(i, set()):

@@ -32,7 +32,7 @@ _MOVED_DEADLINE_S = 30.0
 _UNSYNCED_S = 0.05
 """Time for which fsyncs hang before the power goes, so that there is something to lose."""
 _WRITING_S = 1.0
-_WITNESS_S = 2.0
+_RECORD_ENDS_S = 2.0
 """Time after a heartbeat within which a coordinator stores its positions."""
 _QUIET_S = 0.5
 _LATER_S = 20.0
@@ -124,7 +124,7 @@ async def with_older_image(cluster: ChaosCluster, names: list[str]) -> AsyncIter
     await asyncio.sleep(_POLL_S)
     shutil.copytree(data, image)
     cluster.resume(primary)
-    await _keep_writing(cluster, cluster.knobs.heartbeat_interval_s + _WITNESS_S)
+    await _keep_writing(cluster, cluster.knobs.heartbeat_interval_s + _RECORD_ENDS_S)
     await cluster.kill(follower)  # an image can hide the writes since the last stored heartbeat, so these end first
     await asyncio.sleep(_QUIET_S)
     await cluster.kill(primary)

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.core.machine import Received
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.amnesia import DurableEnd
-from coordinator.groups.witness import Witness
+from coordinator.groups.log_ends import LogEndRecorder
 from nodes.node import NodeMachine
 from nodes.status.heartbeats import heartbeat_of
 from tests.simulation.planted import disks as planted
@@ -204,7 +204,7 @@ def a_kill_before_the_fsync_of_a_promise_raises_no_alarm() -> None:
     story.until(lambda: cluster.is_at_rest)
 
 
-def a_group_that_no_witness_knows_is_forgotten_too() -> None:
+def a_group_without_a_recorded_end_is_forgotten_too() -> None:
     """The image is older than group g3, and the store has only the end of another group."""
     stage = Move()
     cluster = stage.cluster
@@ -212,7 +212,7 @@ def a_group_that_no_witness_knows_is_forgotten_too() -> None:
     stage.request("put", key="a", value="1")
     stage.rest(2500)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Witness, "on_heartbeat", lambda *_: None)
+        patch.setattr(LogEndRecorder, "on_heartbeat", lambda *_: None)
         stage.order("g3")
         stage.end("g3")
         first = cluster.peers[cluster.map().groups["g3"].primary]
@@ -235,7 +235,7 @@ STORIES: list[tuple[Callable[[], None], Callable[[pytest.MonkeyPatch], None]]] =
     (a_majority_with_amnesia_is_none, planted.an_amnesic_primary_is_sealed_alone),
     (an_older_image_is_noticed, planted.the_stored_ends_are_ignored),
     (a_node_that_cannot_read_the_store_has_no_vote, planted.seals_precede_the_check),
-    (a_group_that_no_witness_knows_is_forgotten_too, planted.only_known_groups_are_forgotten),
+    (a_group_without_a_recorded_end_is_forgotten_too, planted.only_known_groups_are_forgotten),
     (a_forgotten_promise_confirms_no_read, planted.an_amnesic_replica_acknowledges),
     (a_forgotten_promise_confirms_no_read, planted.any_epoch_ends_the_amnesia),
     (only_an_operator_gives_up_what_all_have_forgotten, planted.all_seals_are_enough),

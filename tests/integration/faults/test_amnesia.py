@@ -25,7 +25,7 @@ async def write_keys(cluster: Cluster) -> list[int]:
     return version
 
 
-async def until_witnessed(cluster: Cluster, node: str, version: list[int]) -> None:
+async def until_recorded(cluster: Cluster, node: str, version: list[int]) -> None:
     async def is_stored() -> bool:
         bucket = f"bus_kv_{cluster.root}"
         message = await cluster.bus.client.jetstream(timeout=DEADLINE_S).get_last_msg(
@@ -56,7 +56,7 @@ async def test_quorum_waits_for_the_follower_and_nothing_is_lost(nats_url: str, 
         cluster.resume("n1")
         version = await write_keys(cluster)
         if damage == OLDER_COPY:
-            await until_witnessed(cluster, "n1", version)
+            await until_recorded(cluster, "n1", version)
         cluster.kill("n1")
         cluster.kill("n2")
         if damage == OLDER_COPY:

@@ -38,13 +38,13 @@ def an_amnesic_primary_is_sealed_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def all_seals_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If all members are sealed, their logs are not compared with the witnesses."""
+    """If all members are sealed, their logs are not compared with the recorded ends."""
     add = Seals.add
     monkeypatch.setattr(Seals, "add", lambda self, member, end, amnesia: add(self, member, end, amnesia and (0, 0)))
 
 
 def the_stored_ends_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AmnesiaGuard, "on_stored", lambda self, _: setattr(self._node, "awaits_witness", False))
+    monkeypatch.setattr(AmnesiaGuard, "on_stored", lambda self, _: setattr(self._node, "awaits_stored_ends", False))
 
 
 def only_known_groups_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,12 +53,12 @@ def only_known_groups_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def seals_precede_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node is sealed, and reports its ends, before it has read the witness."""
+    """A node is sealed, and reports its ends, before it has read the stored ends."""
     start = AmnesiaGuard.start
 
     def hasty(self: AmnesiaGuard) -> None:
         start(self)
-        self._node.awaits_witness = False
+        self._node.awaits_stored_ends = False
 
     monkeypatch.setattr(AmnesiaGuard, "start", hasty)
 

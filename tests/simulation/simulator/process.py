@@ -251,7 +251,7 @@ class Process:
     def _ask_store(self, request: StoreGet | StoreCas) -> None:
         life, distance_ns = self.life, self.bus.distance_ns(self.name, "store")
         if isinstance(request, StoreGet) and request.key == ENDS_KEY and self.disk and self.disk.is_older_image:
-            self.inbox.add(self.store.read_now(request), self.now_ns)  # the witness has to outlive the fault
+            self.inbox.add(self.store.read_now(request), self.now_ns)  # the ends have to outlive the fault
         elif not self.cut_out and distance_ns is not None:
             self.store.submit(request, lambda stored: self.receive(life, stored), distance_ns)
 

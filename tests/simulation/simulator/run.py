@@ -10,7 +10,7 @@ from unittest.mock import patch
 from coordinator import view as cluster_view
 from coordinator.admin import upgrade
 from coordinator.admin import verbs as admin
-from coordinator.groups import witness
+from coordinator.groups import log_ends
 from nodes.groups import handoff as handoffs
 from nodes.replication import follower, lease
 from nodes.replication.local_log import Status
@@ -51,7 +51,7 @@ WAITS = (
     (handoffs, "DETACHED_WAIT_NS"),
     (follower, "BLOCKED_NS_MAX"),
     (upgrade, "LISTEN_NS"),
-    (witness, "PAUSE_NS"),
+    (log_ends, "PAUSE_NS"),
 )
 """Constants that shrink with the `haste` of a run, like the knobs."""
 

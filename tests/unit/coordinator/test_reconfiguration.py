@@ -224,7 +224,7 @@ def test_three_of_five_replicas_all_acknowledge_so_any_one_can_be_sealed() -> No
     assert served.can_be_sealed_by([MEMBERS[2]])
 
 
-def test_one_witness_is_enough_only_when_all_nodes_that_are_up_have_been_heard() -> None:
+def test_one_seal_is_enough_only_when_all_nodes_that_are_up_have_been_heard() -> None:
     """One of them may have seen a newer map that the store has lost (R10)."""
     group = group_of()
     view = all_well(group)

@@ -21,7 +21,7 @@ PAUSE_NS = 100 * MILLISECOND_NS
 """The heartbeats of this time share one write."""
 
 
-class Witness:
+class LogEndRecorder:
     """Writes ENDS_KEY on the active coordinator. No decision of a coordinator depends on it."""
 
     def __init__(self, context: CoordinatorContext) -> None:
