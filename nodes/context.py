@@ -209,14 +209,14 @@ class Context:
         return f"cannot write its state: {self.flush_stalled}" if self.flush_stalled else ""
 
     @property
-    def strains(self) -> list[str]:
+    def resource_problems(self) -> list[str]:
         """Problems that an operator has to mend, although the node still serves."""
-        strains = []
+        problems = []
         if self.replicas.is_full:
-            strains.append("has no memory for new keys: delete keys, raise its --memory-mb, or add nodes")
+            problems.append("has no memory for new keys: delete keys, raise its --memory-mb, or add nodes")
         if self.maintenance_failure:
-            strains.append(f"cannot maintain its state: {self.maintenance_failure}")
-        return strains
+            problems.append(f"cannot maintain its state: {self.maintenance_failure}")
+        return problems
 
     def cannot_write(self) -> BusKVError:
         return ShardUnavailable(f"node {self.config.id} {self.trouble}; send it again")

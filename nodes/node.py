@@ -57,7 +57,7 @@ from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
 from nodes.status import reports
 from nodes.status.disk_watch import DiskWatch
-from nodes.status.heartbeats import Beats, Presence, Suspicions
+from nodes.status.heartbeats import Beats, HeartbeatSender, Suspicions
 from nodes.status.map_reader import MapReader
 
 Reply = Callable[[dict[str, Any] | BusKVError], None]
@@ -85,8 +85,8 @@ class NodeMachine(Context):
         self._map_reader = MapReader(self)
         self.fetch_map = self._map_reader.fetch
         self.transport = Transport(self)
-        self._presence = Presence(self, self._run)
-        self.beat = self._presence.beat
+        self._heartbeats = HeartbeatSender(self, self._run)
+        self.beat = self._heartbeats.beat
         self._subscriptions = Subscriptions(self)
         self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
         self.failover = Failover(self, self.membership, self.beat)
@@ -95,7 +95,7 @@ class NodeMachine(Context):
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
-        self.weights = Weights(self, self._presence.publish)
+        self.weights = Weights(self, self._heartbeats.publish)
         self.sql = SqlGateway(self, self._map_reader)
         self.gateway = Gateway(self, self.requests)
         self._transactions = Transactions(self, self.gateway)
@@ -119,7 +119,7 @@ class NodeMachine(Context):
         )
         self.express = self._dispatcher.express
         self._components: list[Component] = [
-            self._presence,
+            self._heartbeats,
             self._map_reader,
             self.gateway,
             self.sql,
@@ -148,7 +148,7 @@ class NodeMachine(Context):
         self._appended: deque[tuple[int, int, list[Replica], list[Callable[[], None]]]] = deque()
         """Appends in flight: (ticket, start time, replicas with rows in it, callbacks)."""
         self._upkeep_ns = 0
-        self._logged_strains: list[str] = []
+        self._logged_problems: list[str] = []
         self._logged_map = self.map
         """The map as of the last append."""
 
@@ -189,7 +189,7 @@ class NodeMachine(Context):
                 self._stall(state=reason)
             case machine.MaintenanceFailed(reason):
                 self.maintenance_failure = reason
-                self._note_strains()
+                self._log_problems()
             case machine.ReadFailed(reason):
                 self._disk_watch.on_read_failed(reason)
             case machine.Checkpointed(lasts):
@@ -364,13 +364,13 @@ class NodeMachine(Context):
             self.samples.close(self.map, self.now_ns)
         self._upkeep_ns = min(self.now_ns + SHARE_INTERVAL_NS, self.samples.end_ns)
         self.replicas.share_limits()
-        self._note_strains()
+        self._log_problems()
 
-    def _note_strains(self) -> None:
-        before, self._logged_strains = self._logged_strains, self.strains
-        for strain in [strain for strain in self._logged_strains if strain not in before]:
-            self.warn(f"this node {strain}")
-        if before != self._logged_strains:
+    def _log_problems(self) -> None:
+        before, self._logged_problems = self._logged_problems, self.resource_problems
+        for problem in [problem for problem in self._logged_problems if problem not in before]:
+            self.warn(f"this node {problem}")
+        if before != self._logged_problems:
             self.beat()
 
     def _stall(self, log: str | None = None, state: str | None = None) -> None:
@@ -449,7 +449,7 @@ class NodeMachine(Context):
     def check_health(self, now_ns: int, reply: Callable[[Health | BusKVError], None]) -> None:
         """Reply to `health` when both the map's store and the other nodes have been checked."""
         self.now_ns = now_ns
-        if self._presence.is_full:
+        if self._heartbeats.is_full:
             reply(Overloaded("too many health requests in progress; send it again"))
             return
         trouble: str | None = None
@@ -462,7 +462,7 @@ class NodeMachine(Context):
                 reply(reports.health(self, self.gateway.peers.silent_groups, trouble, beats))
 
         self._map_reader.check(take)
-        self._presence.call_roll(take)
+        self._heartbeats.poll_nodes(take)
 
     # ---- the shard map ----
 
@@ -488,7 +488,7 @@ class NodeMachine(Context):
             self.add_effect(Halt(1, refusal))
             return
         self._adopt(map)
-        self._presence.on_stored(map)
+        self._heartbeats.on_stored(map)
         self.membership.on_stored(map)
         self._handoffs.on_stored(map)
         self._map_reader.on_answer(stored.correlation, stored.failure, map.map_version)
@@ -504,10 +504,10 @@ class NodeMachine(Context):
     def _adopt(self, map: ShardMap) -> None:
         if map.map_version <= self.map.map_version or self.map.cluster not in ("", map.cluster):
             return
-        interval_ns = self._presence.interval_ns
+        interval_ns = self._heartbeats.interval_ns
         old, self.map = self.map, map
         self.returned.clear()  # a coordinator is active, so the map will show them
-        if interval_ns != self._presence.interval_ns:
+        if interval_ns != self._heartbeats.interval_ns:
             self.beat()
         for replica in self.replicas.values():
             replica.log.lease.on_map(map, self.knobs)
@@ -515,7 +515,7 @@ class NodeMachine(Context):
             is_same = old.nodes.keys() == map.nodes.keys()  # else the members that ALL needs may change (R4)
             groups = changed_records(old.groups, map.groups) if is_same else map.groups
             self.failover.take_roles(groups.values())
-            self._presence.on_map(map)
+            self._heartbeats.on_map(map)
             self.membership.on_map(map)
             self._handoffs.on_map(old, map)
             self.weights.on_map()
@@ -552,7 +552,7 @@ class NodeMachine(Context):
             self.weights.on_heartbeat(beat)
             self._disk_watch.on_heartbeat(beat)
         elif beat.run > self.config.run:
-            self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
+            self._heartbeats.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:
             self.fetch_map()
 
@@ -585,7 +585,7 @@ class NodeMachine(Context):
         for replica in self.replicas.values():
             replica.log.lease.assume_longest_grant(now_ns)
         self._amnesia_guard.start()
-        self._presence.start()
+        self._heartbeats.start()
 
     def _run(self) -> None:
         self.is_running = True
@@ -609,7 +609,7 @@ class NodeMachine(Context):
             self.replicas.use(group).log.step_down("the node is shutting down")
         self._watches.leave()
         if self.is_running:
-            self._presence.leave()
+            self._heartbeats.leave()
 
     def reconnected(self, now_ns: int) -> None:
         """Read the map and send a heartbeat, after the connection to NATS was lost."""

@@ -52,7 +52,7 @@ class PayloadLimits:
             del self._coordinators[next(iter(self._coordinators))]
 
     def reasons(self, beats: Mapping[str, Heartbeat], now_ns: int) -> list[str]:
-        """Return the mismatches for `health`. `beats` is the result of a roll call."""
+        """Return the mismatches for `health`. `beats` is the result of a heartbeat poll."""
         limits = [(beat.max_payload, id) for id, beat in beats.items()] + [
             (limit, id) for id, (at_ns, limit) in self._coordinators.items() if now_ns - at_ns < COORDINATOR_SILENCE_NS
         ]

@@ -25,7 +25,7 @@ from bus_kv.client.arguments import (
 from bus_kv.client.calls import PendingCall
 from bus_kv.client.contention import KeyLocks
 from bus_kv.client.keyspace_session import KeyspaceSession
-from bus_kv.client.locks import Tenures
+from bus_kv.client.locks import OpenLocks
 from bus_kv.client.queries import TimeLimit
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
@@ -76,7 +76,7 @@ class ClientBase(Administration):
         self._task: asyncio.Task[Any] | None = None
         self.sizes: Sizes
         self.key_locks = KeyLocks()
-        self.tenures = Tenures()
+        self.open_locks = OpenLocks()
         self._value_bytes_max = 0
         self._tracer: CallTracer | None = None
         self._turn_ns = 0
@@ -301,7 +301,7 @@ class ClientBase(Administration):
         if self._closed == FORKED:
             return
         wait_s = min(self.timeout_s or CLOSE_S, CLOSE_S)
-        await self.tenures.end(wait_s)
+        await self.open_locks.end(wait_s)
         if self._task is not None and not self._closed:
             self._on_closed()
             resolved = self._loop.create_future()
@@ -309,7 +309,7 @@ class ClientBase(Administration):
                 self._driver.wake()
                 await asyncio.wait([resolved], timeout=wait_s)
         if self._task is not None:
-            self.tenures.cancel()
+            self.open_locks.cancel()
             self._task.cancel()
             await asyncio.wait([self._task], timeout=1.0)
         await self._bus.close(wait_s)

@@ -7,17 +7,17 @@ from contextlib import suppress
 from typing import Self, TypeVar
 
 from bus_kv.client.arguments import Text
-from bus_kv.client.locks import Election, KeySession, Leader, Lock, Stored, Tenure
+from bus_kv.client.locks import Election, EphemeralKeys, KeySession, Leader, Lock, Stored
 from bus_kv.errors import ClientClosed, OutcomeUnknown
 from bus_kv.runtime.background import Blocking, blocking, typed_blocking
 
-Kept = TypeVar("Kept", bound=Tenure)
+Kept = TypeVar("Kept", bound=EphemeralKeys)
 
 
-class BlockingTenure(Blocking[Kept]):
+class BlockingEphemeralKeys(Blocking[Kept]):
     """What blocking locks and sessions share. The client's thread keeps them alive, whatever the caller's does."""
 
-    check = blocking(Tenure.check)
+    check = blocking(EphemeralKeys.check)
 
     def wait_lost(self, timeout_s: float | None = None) -> bool:
         """Wait until it is lost or given up, and return True. Return False after `timeout_s` seconds."""
@@ -49,7 +49,7 @@ class BlockingTenure(Blocking[Kept]):
             self._end()
 
 
-class BlockingLock(BlockingTenure[Lock]):
+class BlockingLock(BlockingEphemeralKeys[Lock]):
     """A blocking `Lock`. A thread cannot be cancelled, so a `with` block goes on after the lock is lost.
 
     Call `check` before each step, and use `require` in transactions. The end of the block raises LockLost if the lock
@@ -94,7 +94,7 @@ class BlockingElection(Blocking[Election]):
             yield self._background.run(take)
 
 
-class BlockingSession(BlockingTenure[KeySession[Stored]]):
+class BlockingSession(BlockingEphemeralKeys[KeySession[Stored]]):
     """A blocking `KeySession`. After a loss the block goes on: `put`, `check` and its end raise SessionLost."""
 
     put = typed_blocking(KeySession.put)

@@ -62,7 +62,7 @@ class KeyClient(Protocol):
     """The methods of `Client` that this module uses."""
 
     sizes: Sizes
-    tenures: Tenures
+    open_locks: OpenLocks
     timeout_s: float | None
 
     async def get(self, key: Text, *, consistency: str | None, keyspace: str) -> Entry: ...
@@ -78,11 +78,11 @@ class KeyClient(Protocol):
     def watch(self, *, key: Text | None, values: bool, keyspace: str, timeout_s: float | None) -> Watch: ...
 
 
-class Tenures:
+class OpenLocks:
     """The open locks and sessions of one client, and their tasks."""
 
     def __init__(self) -> None:
-        self.open: set[Tenure] = set()
+        self.open: set[EphemeralKeys] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, work: Coroutine[object, None, None]) -> asyncio.Task[None]:
@@ -93,7 +93,7 @@ class Tenures:
 
     async def end(self, wait_s: float) -> None:
         """End all before the client closes, and give them time to delete their keys."""
-        if owners := [owner for tenure in [*self.open] if (owner := tenure._on_close())]:
+        if owners := [owner for keys in [*self.open] if (owner := keys._on_close())]:
             await asyncio.wait(owners, timeout=wait_s)
 
     def cancel(self) -> None:
@@ -114,7 +114,7 @@ class _ClientPort:
         await asyncio.sleep(min(duration_ns / SECOND_NS, SLEEP_S_MAX))
 
     def spawn(self, work: Coroutine[object, None, None]) -> None:
-        self.db.tenures.spawn(work)
+        self.db.open_locks.spawn(work)
 
     async def get(self, key: bytes) -> Entry:
         self.on_request()
@@ -136,7 +136,7 @@ class _ClientPort:
         return await self.db.call(verb, fields | given(keyspace=self.keyspace, consistency="quorum"))
 
 
-class Tenure:
+class EphemeralKeys:
     """Keys that are kept alive, and the `async with` block that is cancelled if they are lost. It is used once."""
 
     _LOST: ClassVar[type[LockLost | SessionLost]]
@@ -176,8 +176,8 @@ class Tenure:
         loop = asyncio.get_running_loop()
         # Any thread may notice the loss. And if the block cancelled itself, it might be hit only after its end.
         self._keeper.on_lost = partial(loop.call_soon_threadsafe, self._on_lost)
-        self._begun, self._owner = loop.create_future(), self._db.tenures.spawn(self._own())
-        self._db.tenures.open.add(self)
+        self._begun, self._owner = loop.create_future(), self._db.open_locks.spawn(self._own())
+        self._db.open_locks.open.add(self)
         try:
             await self._begun
             self._has_begun = True
@@ -197,7 +197,7 @@ class Tenure:
             self._refuse(error)
         finally:
             self._refuse(ClientClosed(_CLOSED))
-            self._db.tenures.open.discard(self)
+            self._db.open_locks.open.discard(self)
             if not self._is_inherited:
                 await self._delete()
 
@@ -217,9 +217,9 @@ class Tenure:
             await asyncio.wait([self._owner], timeout=min(self._db.timeout_s or wait_s, wait_s))
 
     def _stop_owner(self) -> None:
-        if self._owner and self in self._db.tenures.open:  # a second cancellation would interrupt the deletion
+        if self._owner and self in self._db.open_locks.open:  # a second cancellation would interrupt the deletion
             self._refuse(self._LOST(f"another task has given up {self._what}"))
-            self._db.tenures.open.discard(self)
+            self._db.open_locks.open.discard(self)
             self._owner.cancel()
 
     def _why_ended(self) -> str:
@@ -274,7 +274,7 @@ class Tenure:
         return self._owner
 
 
-class Lock(Tenure):
+class Lock(EphemeralKeys):
     """One acquisition of a lock: see `Client.lock`.
 
     async with db.lock("job") as lock:
@@ -415,7 +415,7 @@ class Election:
                 await asyncio.sleep(PAUSE_MS / 1000)  # and begin again with the present leader
 
 
-class KeySession(Tenure, Generic[Stored]):
+class KeySession(EphemeralKeys, Generic[Stored]):
     """Keys that live as long as the program does: see `Client.session`.
 
     async with db.session(10_000) as session:

@@ -32,11 +32,11 @@ from coordinator.groups.roles import (
     Roles,
     Seals,
     awaits_shards,
+    best_candidates,
     better_placed,
     drop_surplus_learners,
     during_handoff,
     expected_seals,
-    fittest,
     grow,
     lagging,
     log_end,
@@ -142,7 +142,7 @@ def _fail_over(group: Group, map: ShardMap, view: ClusterView, among: Members = 
     if not _can_be_sealed(group, present, map, view):
         return None
     has_gap = group.id in view.attempts.log_gaps
-    candidates = others if has_gap else fittest(among or others, map, view, lagging(group, view))
+    candidates = others if has_gap else best_candidates(among or others, map, view, lagging(group, view))
     if not (view.settings.auto_failover or is_requested):
         candidates = [m for m in present if m.node == group.primary]
     if not candidates:
@@ -495,7 +495,7 @@ def _initial_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | No
     members = tuple(Member(node.id, node.incarnation) for node in up[:count])
     if not members:
         return None
-    ids = [member.node for member in fittest(members, map, view)]
+    ids = [member.node for member in best_candidates(members, map, view)]
     return Roles(members, group.primary if group.primary in ids else ids[0])
 
 

@@ -189,7 +189,7 @@ def has_kept_copies(recipient: Group, map: ShardMap) -> bool:
 def _around_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, view: ClusterView) -> Roles | None:
     """Make the holders of the detached range W members that include the primary (H4). If there are none, add one."""
     if holders := progress.holders(recipient):
-        primary = recipient.primary if progress.detached_for(recipient) else fittest(holders, map, view)[0].node
+        primary = recipient.primary if progress.detached_for(recipient) else best_candidates(holders, map, view)[0].node
         others = [member for member in recipient.members if member not in holders]
         while write_quorum(len(holders) + len(others), recipient) > len(holders):
             others.pop()
@@ -200,7 +200,7 @@ def _around_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, 
     able = [m for m, detached in progress.detached_ranges.items() if detached and view.is_up(m)]
     if not able or any(member in recipient.learners for member in able):
         return _promote(recipient, view, able) if able else _refill(recipient, map, view)
-    return Roles(recipient.members, recipient.primary, (fittest(able, map, view)[0],))
+    return Roles(recipient.members, recipient.primary, (best_candidates(able, map, view)[0],))
 
 
 def awaits_shards(group: Group, map: ShardMap) -> bool:
@@ -246,7 +246,7 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
             return None
         return Roles(group.members, group.primary, (*group.learners, learner))
     if group.primary == source:
-        able = fittest([m for m in group.members if m.node != source], map, view, lagging(group, view))
+        able = best_candidates([m for m in group.members if m.node != source], map, view, lagging(group, view))
         return Roles(group.members, (new if new in able else able[0]).node, group.learners)
     left = tuple(m for m in group.members if m.node != source)
     learners = tuple(m for m in group.learners if m.node != source)
@@ -433,7 +433,7 @@ def lagging(group: Group, view: ClusterView) -> set[str]:
 # ---- placement ----
 
 
-def fittest(
+def best_candidates(
     members: Sequence[Member], map: ShardMap, view: ClusterView, behind: Collection[str] = ()
 ) -> Sequence[Member]:
     """Return the best candidates for primary: filter by a working disk, a correct clock, probation, and zone.

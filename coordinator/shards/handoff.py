@@ -54,7 +54,7 @@ def with_target(id: str, target: str, map: ShardMap, view: ClusterView, nonce: C
 def _roles_beside(shard: Shard, id: str, map: ShardMap, view: ClusterView) -> Roles:
     """Return the roles of a new group on the shard's nodes. The node that leads the fewest groups is primary."""
     members, led = map.groups[shard.group].members, [g.primary for g in map.groups.values()]
-    primary = min([member.node for member in roles.fittest(members, map, view)], key=led.count)
+    primary = min([member.node for member in roles.best_candidates(members, map, view)], key=led.count)
     if id in map.shards or led.count(primary) >= GROUPS_MAX:
         why = f"{id} is a shard" if id in map.shards else "the nodes have too many groups"
         raise PreconditionFailed(f"{why}: name one of `bus-kv groups list`")

@@ -20,7 +20,7 @@ from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import CountKeys, KeyCount
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.protocol.shard_map import DeletedRange, Group, Keyspace, NodeState, Shard, ShardMap, ShardState, settings_of
-from coordinator.groups.roles import Roles, filled_up, fittest, is_stopped, unused_ids, with_group
+from coordinator.groups.roles import Roles, best_candidates, filled_up, is_stopped, unused_ids, with_group
 from coordinator.shards.ranges import AT_REST, awaits_logs, with_shards, without_records
 from coordinator.view import ClusterView
 
@@ -203,7 +203,7 @@ def _added(
         if not members:
             raise ShardUnavailable("no node is up that could take the shard: start one, then retry")
         led = Counter(group.primary for group in map.groups.values())
-        primary = min(fittest(members, map, view), key=lambda m: (led[m.node], m.node))
+        primary = min(best_candidates(members, map, view), key=lambda m: (led[m.node], m.node))
         if led[primary.node] >= GROUPS_MAX:
             raise PreconditionFailed("the nodes have too many groups: name one of `bus-kv groups list`")
         roles = Roles(members, primary.node)

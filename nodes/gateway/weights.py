@@ -1,4 +1,4 @@
-"""Draws plain requests to the primaries, so that few of them have to be forwarded (DESIGN.md, "Weights").
+"""Attracts plain requests to the primaries, so that few of them have to be forwarded (DESIGN.md, "Weights").
 
 NATS gives a request to a random subscription of the queue group. Every node is in that group once. A node's *weight*
 on a subject is the number of its further subscriptions. Weights decide only who gets a request: any node answers it.
@@ -24,7 +24,7 @@ from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import GroupState, NodeState
 from nodes.context import Context, TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
-from nodes.status.lookout import Lookout
+from nodes.status.prober import PeerProber
 
 SCOPED = ".>"
 SUBJECTS = [verb + end for verb in sorted(CALLS) for end in ("", SCOPED)]
@@ -59,7 +59,7 @@ class Weights(TimedComponent):
         """`announce` publishes a heartbeat at once."""
         super().__init__(node)
         self._announce = announce
-        self.lookout = Lookout(node)
+        self.prober = PeerProber(node)
         self._counts: defaultdict[str, int] = defaultdict(int)
         """Subject -> requests since `_tick_ns`."""
         self._tick_ns = 0
@@ -88,7 +88,7 @@ class Weights(TimedComponent):
 
         They share the fate of the requests that NATS gives to the primary: if it crashes, they get no reply.
         """
-        node, primary = self._node, self.lookout.peers.get(self._leader)
+        node, primary = self._node, self.prober.peers.get(self._leader)
         if primary is None or not primary.wants_relays or not primary.followed_in or primary.probed_ns:
             return False
         # NATS lets no client pass on the reply subject of a request from another account or cluster.
@@ -104,7 +104,7 @@ class Weights(TimedComponent):
         return True
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
-        self.lookout.on_heartbeat(beat)
+        self.prober.on_heartbeat(beat)
         if beat.queue_weights and not self._tick_ns:
             self._schedule_tick()
 
@@ -117,7 +117,7 @@ class Weights(TimedComponent):
         node = self._node
         node.now_ns = now_ns
         if not node.is_short_of_subscriptions:
-            node.warn(f"NATS limits the subscriptions of this node, so it adds at most {room} to draw requests")
+            node.warn(f"NATS limits the subscriptions of this node, so it adds at most {room} to attract requests")
         self._room, self._held, self._wanted, node.is_short_of_subscriptions = room, {}, {}, True
         self.timers.start("limit", now_ns + LIMIT_KEPT_NS)
         self._choose()
@@ -138,11 +138,11 @@ class Weights(TimedComponent):
                 self._tick()
 
     def _tick(self) -> None:
-        self.lookout.check()
+        self.prober.check()
         self._measure()
         self._choose()
         self._tick_ns = 0
-        if self._active or self._wanted or any([peer.weights for peer in self.lookout.peers.values()]):
+        if self._active or self._wanted or any([peer.weights for peer in self.prober.peers.values()]):
             self._schedule_tick()
 
     def _schedule_tick(self) -> None:
@@ -152,7 +152,7 @@ class Weights(TimedComponent):
     # ---- 1. the traffic ----
 
     def _measure(self) -> None:
-        now_ns, peers = self._node.now_ns, self.lookout.peers.values()
+        now_ns, peers = self._node.now_ns, self.prober.peers.values()
         counts, self._counts = self._counts, defaultdict(int)
         for subject, count in counts.items():
             # One request is no traffic, unless the weights of other nodes leave this one only a few.
@@ -174,7 +174,7 @@ class Weights(TimedComponent):
         weights: dict[str, float] = {}
         if nodes * sum([each * each for each in shares.values()]) >= GAIN_MIN:
             weights = _fit(dict.fromkeys(self._active, self._share * RATIO * (nodes - 1)), self._room // USUAL_PART)
-        if frozen := self.lookout.frozen():
+        if frozen := self.prober.frozen():
             for subject in SUBJECTS:
                 lost = sum([1 + peer.weights.get(subject, 0) for peer in frozen])
                 if subject in self._active or lost > len(frozen):

@@ -23,7 +23,7 @@ from nodes.replication.log import KEEPALIVE_MISSES_MAX
 Beats = dict[str, Heartbeat]
 """Node -> its heartbeat."""
 
-ROLL_CALL_TIMEOUT_NS = 500 * MILLISECOND_NS
+POLL_TIMEOUT_NS = 500 * MILLISECOND_NS
 """Only a hung node takes this long. For a dead one NATS reports "no responders" at once."""
 HEARTBEAT_PAUSE_NS_MIN = 20 * MILLISECOND_NS
 """Changes of several groups within this time share one heartbeat."""
@@ -34,7 +34,7 @@ NO_KEEPALIVE = "its followers get no keepalives"
 NO_ACKNOWLEDGEMENT = "its primaries get no acknowledgements"
 
 
-class Presence(TimedComponent):
+class HeartbeatSender(TimedComponent):
     def __init__(self, node: Context, on_unique: Callable[[], None]) -> None:
         """`on_unique` is called after `start` if no other process claims this node's id."""
         super().__init__(node)
@@ -43,22 +43,22 @@ class Presence(TimedComponent):
         self._listed_after: tuple[int, int] | None = None
         """The `lost_epochs` of the last map that has listed this process's node. Each restore changes them."""
         self._roll_beats: Beats = {}
-        self._roll_callbacks: list[Callable[[Beats], None]] = []
+        self._poll_callbacks: list[Callable[[Beats], None]] = []
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._roll_callbacks)
+        return bool(self._poll_callbacks)
 
     @property
     def is_full(self) -> bool:
-        return len(self._roll_callbacks) >= self._node.knobs.calls_max
+        return len(self._poll_callbacks) >= self._node.knobs.calls_max
 
     def on_deadline(self, now_ns: int) -> None:
         for name in self.timers.pop_due(now_ns):
             if name == "hello":
                 self._on_unique()
-            elif name == "roll":
-                self._end_roll()
+            elif name == "poll":
+                self._end_poll()
             elif name == "count":
                 self._count_shards()
             else:
@@ -90,13 +90,13 @@ class Presence(TimedComponent):
         elif not node.is_running and other_run < run:
             node.add_effect(Halt(1, f"node {id} is already running; stop it or use another --id"))
 
-    # ---- the roll call of a health request ----
+    # ---- the heartbeat poll of a health request ----
 
-    def call_roll(self, on_done: Callable[[Beats], None]) -> None:
-        """Request a heartbeat from every node of the map. Concurrent callers share one roll call."""
+    def poll_nodes(self, on_done: Callable[[Beats], None]) -> None:
+        """Request a heartbeat from every node of the map. Concurrent callers share one heartbeat poll."""
         node = self._node
-        self._roll_callbacks.append(on_done)
-        if len(self._roll_callbacks) > 1:
+        self._poll_callbacks.append(on_done)
+        if len(self._poll_callbacks) > 1:
             return
         beats = self._roll_beats = {node.config.id: heartbeat_of(node, node.replicas.values())}
         awaited = sorted(node.map.nodes.keys() - {node.config.id})
@@ -108,15 +108,15 @@ class Presence(TimedComponent):
                     beats[id] = beat
             finally:
                 if not awaited and beats is self._roll_beats:
-                    self._end_roll()
+                    self._end_poll()
 
         for id in awaited:
             node.calls.send(id, HEARTBEAT_REQUEST, partial(on_body, id))
-        self.timers.start("roll", node.now_ns + (ROLL_CALL_TIMEOUT_NS if awaited else 0))
+        self.timers.start("poll", node.now_ns + (POLL_TIMEOUT_NS if awaited else 0))
 
-    def _end_roll(self) -> None:
-        self.timers.stop("roll")
-        callbacks, self._roll_callbacks = self._roll_callbacks, []
+    def _end_poll(self) -> None:
+        self.timers.stop("poll")
+        callbacks, self._poll_callbacks = self._poll_callbacks, []
         for callback in callbacks:
             callback(self._roll_beats)
 
@@ -198,7 +198,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         machines=config.machines(),
         server=config.server(),
         forbidden=config.forbidden(),
-        strains=node.strains,
+        strains=node.resource_problems,
         max_payload=node.payload.own_bytes,
         oversized_bytes=node.payload.oversized_bytes(node.now_ns),
         queue_weights=node.queue_weights,

@@ -14,7 +14,7 @@ LAG_OPERATIONS_MAX = 10_000
 
 
 def why_not_ready(id: str, map: ShardMap, beats: Beats, store_trouble: str) -> list[str]:
-    """Return the reasons why node `id` is not ready. `beats` is a roll call that includes this node."""
+    """Return the reasons why node `id` is not ready. `beats` is a heartbeat poll that includes this node."""
     own, known = beats[id], map.nodes.get(id)
     if own.leaving:
         return ["it is stopping"]
@@ -68,7 +68,7 @@ def _is_stopped(group: Group, map: ShardMap, beats: Beats) -> bool:
         if member.node in beats:
             report = beats[member.node].report(group.id)
             return beats[member.node].incarnation == member.incarnation and not (report and report.amnesia)
-        # A busy node can miss a roll call, so the coordinator has to agree that it is lost.
+        # A busy node can miss a heartbeat poll, so the coordinator has to agree that it is lost.
         return member.node in map.nodes and map.nodes[member.node].state is NodeState.UP
 
     return not last.can_be_sealed_by([member for member in last.members if is_left(member)])

@@ -33,7 +33,7 @@ HOT_LOAD_MIN = 100
 
 
 def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> status.Health:
-    """`silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call."""
+    """`silent` maps the groups that do not answer this node to the reason. `beats` is the result of a heartbeat poll."""
     groups = node.map.groups.values()
     short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
     not_served = [reason for group in groups for reason in _primary_reasons(node, group, beats)]
@@ -142,7 +142,7 @@ def _members_wanted(node: Context, group: Group) -> int:
 
 
 def _primary_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
-    """Return why a group has no active primary, according to the map and to the roll call if there is one."""
+    """Return why a group has no active primary, according to the map and to the heartbeat poll if there is one."""
     if group.state is not GroupState.ACTIVE:
         return [f"group {group.id} is {group.state}"]
     primary = group.member(group.primary)

@@ -262,7 +262,7 @@ def test_a_primary_that_stalls_again_and_again_is_suspected_but_keeps_its_role()
     for _ in range(5):
         plain.primary.pause(600 * MILLISECOND_NS)
         plain.send(700)
-    assert any("draws requests" in suspicion["reason"] for suspicion in plain.suspicions)
+    assert any("attracts requests" in suspicion["reason"] for suspicion in plain.suspicions)
     assert plain.cluster.map().groups == before
     assert [*plain.weights] == [plain.primary.name]
 

@@ -419,7 +419,7 @@ class Cluster:
         await inbox.unsubscribe()
 
     async def until_health_is_ok(self) -> dict[str, Any]:
-        """Return the first health report with status ok. On a busy machine a sound node can miss one roll call."""
+        """Return the first health report with status ok. On a busy machine a sound node can miss one heartbeat poll."""
         health: dict[str, Any] = {}
 
         async def is_ok() -> bool:

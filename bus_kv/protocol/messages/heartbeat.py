@@ -101,7 +101,7 @@ class Heartbeat:
     """Whether the node leads all groups and is so busy that its followers should pass plain requests on unread."""
     is_short_of_subscriptions: bool = False
     """Whether NATS has recently refused such a subscription."""
-    strains: list[str] = field(default_factory=list)
+    strains: list[str] = field(default_factory=list)  # the wire name of `resource_problems`
     """Problems that an operator has to mend, such as a lack of memory. Unlike `trouble`, they change no role."""
     disk: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Fraction that the node's data fills of the space that it could use. That excludes other files."""

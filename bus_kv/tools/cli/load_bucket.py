@@ -29,13 +29,13 @@ T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.25
 PATIENCE_S = 60.0
-"""How long a copy without --follow, or a stopped follower, retries."""
+"""How long a copy without --follow, or one that was told to stop, retries."""
 STOP_S = 30.0
-"""How long a stopped follower may take to apply the last changes."""
+"""How long a stopped copy may take to apply the last changes."""
 STALL_S = 2.0
-"""A follower that was behind for this long may have missed a marker. An idle read takes half a second."""
+"""A copy that was behind for this long may have missed a marker. An idle read takes half a second."""
 KEYS_MIN = 100_000
-"""A follower also compares its keys when they have doubled, and exceed this number. That drops the expired ones."""
+"""A copy also compares its keys when they have doubled, and exceed this number. That drops the expired ones."""
 EXPIRY_LAG_MS = 5000
 """The copy of a key expires a little later than the key. A key with less time left does not count as extra."""
 
@@ -64,7 +64,7 @@ class BucketCopy:
     bad: int = 0
     seconds: float = 0.0
     _keys: set[bytes] = field(default_factory=set)
-    """The keys that a follower has taken from the bucket and has not deleted."""
+    """The keys that a copy with --follow has taken from the bucket and has not deleted."""
     _stop_timer: asyncio.TimerHandle | None = None
     """Set by the first signal."""
 

@@ -223,7 +223,7 @@ async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: C
     await until(are_counted)
     assert len((await cluster.until_doctor_passes()).text.splitlines()) < 10
 
-    async def is_status_short() -> bool:  # it has a further line for each node that misses the roll call
+    async def is_status_short() -> bool:  # it has a further line for each node that misses the heartbeat poll
         ran = await cluster.command("status")
         return ran.code == 0 and len(ran.text.splitlines()) < 10
 

@@ -1,4 +1,4 @@
-"""A primary draws the plain requests, within the rights and the limits that NATS gives it."""
+"""A primary attracts the plain requests, within the rights and the limits that NATS gives it."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from bus_kv.protocol.verbs import decode_request, parse_request
 from bus_kv.routing.router import GATHER_NS_MAX
 from bus_kv.subjects import is_id
 from nodes.gateway.calls import decode_calls, encode_results
-from nodes.status.lookout import Peer
+from nodes.status.prober import Peer
 from tests.support.gateway import Gateway
 
 SIZES = Sizes(1 << 16)
@@ -260,7 +260,7 @@ def test_a_write_that_waits_for_the_disk_delays_no_other_caller() -> None:
 )
 def test_only_requests_that_nats_passes_on_unchanged_are_relayed(changes: dict[str, Any], is_relayed: bool) -> None:
     node = Caller().node
-    node.weights._leader, node.weights.lookout.peers["n1"] = "n1", Peer(wants_relays=True, followed_in="g1")
+    node.weights._leader, node.weights.prober.peers["n1"] = "n1", Peer(wants_relays=True, followed_in="g1")
     calls = structs.replace(Calls("get", "", [b"inbox"], [b'{"key":"a"}']), **changes)
     node.step(calls, 0)
     relays = [effect for effect in node.take_ready(0).effects if isinstance(effect, Relay)]

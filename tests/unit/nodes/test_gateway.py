@@ -48,7 +48,7 @@ def test_health_stops_reporting_a_silent_group_once_it_is_deleted() -> None:
     gateway.node.step(Responded(gateway.asked[0], None), gateway.now_ns)
     missed = "group g1 does not answer: no responders"
     node = gateway.node
-    beats = {"n4": heartbeat_of(node, [])}  # a roll call always includes the node itself
+    beats = {"n4": heartbeat_of(node, [])}  # a heartbeat poll always includes the node itself
     assert missed in health(node, node.gateway.peers.silent_groups, "", beats).reasons
     map = a_map(version=2, last_epoch=2)
     gateway.node.step(Stored(0, 1, to_document(map)), gateway.now_ns)

@@ -19,7 +19,7 @@ WITHOUT_N3: dict[str, Any] = {"members": (N1, N2)}
 def reasons_of_n3(
     down: str = "", silent: str = "", own: ReplicaReport = FOLLOWING, store: str = "", **group: Any
 ) -> str:
-    """`down` names the nodes that the coordinator has declared down, `silent` others that miss the roll call."""
+    """`down` names the nodes that the coordinator has declared down, `silent` others that miss the heartbeat poll."""
     nodes = [replace(node, state=NodeState.DOWN) if id in down else node for id, node in nodes_of(EVERYONE).items()]
     map = a_map(a_group(epoch=EPOCH, **{"members": (N1, N2, N3), **group}), nodes=nodes)
     reports = {"n1": replace(FOLLOWING, status="active"), "n3": own}

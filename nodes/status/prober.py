@@ -1,4 +1,4 @@
-"""Watches the nodes that draw plain requests (gateway/weights.py), because their silence would go unnoticed.
+"""Watches the nodes that attract plain requests (gateway/weights.py), because their silence would go unnoticed.
 
 A request that NATS delivers to a crashed or frozen primary passes no gateway that could report it. So a follower probes
 a primary that has announced a weight, whenever the log's messages pause. A primary that has just become idle, serves
@@ -21,7 +21,7 @@ from nodes.status.heartbeats import suspicion_of
 
 SILENCE_NS = 100 * MILLISECOND_NS
 """A watched node is probed after this long without a message, and has this long and a round trip to reply."""
-NO_REPLY = "it draws requests, and its followers get no reply"
+NO_REPLY = "it attracts requests, and its followers get no reply"
 
 
 @dataclass(slots=True)
@@ -35,7 +35,7 @@ class Peer:
     """A group in which this node was its follower at the last check."""
 
 
-class Lookout:
+class PeerProber:
     def __init__(self, node: Context) -> None:
         self._node = node
         self.peers: dict[str, Peer] = {}
@@ -82,7 +82,7 @@ class Lookout:
     def frozen(self) -> list[Peer]:
         """Return the nodes that get requests and do not answer them.
 
-        The map has to agree. Otherwise a node with a broken connection would find all others frozen, and draw their
+        The map has to agree. Otherwise a node with a broken connection would find all others frozen, and attract their
         requests.
         """
         return [self.peers[id] for id in self._strays() if self._is_silent(self.peers[id])]
