@@ -187,7 +187,7 @@ class Context:
         self.when_durable(lambda: None)
 
     def may_have_forgotten(self, group: Group) -> bool:
-        """Return whether this node may have had a replica of the group that neither its disk nor the map store knows."""
+        """Return whether this node may have had a replica of the group without a recorded log end."""
         if not self.amnesia_epoch:
             return bool(self.amnesia)
         last = group.served

@@ -4,7 +4,7 @@ The minimum quorum of a keyspace is a majority of its replication factor, unless
 It does not fall when a group loses members. Kafka's `min.insync.replicas` is the same idea. Three rules keep it:
 
 - A group commits on W members, and W is at least the minimum quorum while the group has that many (`write_quorum`).
-- A primary whose W is below a keyspace's minimum quorum refuses its requests at QUORUM and ALL (nodes/groups/requests.py).
+- A primary whose W is below it refuses the keyspace's requests at QUORUM and ALL (nodes/groups/requests.py).
 - A coordinator shrinks a group below the minimum quorum only to refill it (coordinator/groups/failover.py).
 """
 

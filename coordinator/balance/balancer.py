@@ -130,7 +130,7 @@ class AutoBalancer:
         settings = settings_of(map, self._knobs)
         self._end_splits(map)
         # Load that was measured before a move does not predict the load after it.
-        busy = shard_planners.busy_groups(map, view) if is_at_rest(map, view) else []
+        busy = shard_planners.overloaded_groups(map, view) if is_at_rest(map, view) else []
         view.work.delays.observe("busy group", busy, self._knobs.split_load_s)
         view.work.delays.observe("spare group", shard_planners.spare_groups(map, view), self._knobs.tidy_after_s)
         view.work.has_room = _bytes_of(map) < self.max_payload_bytes // 2

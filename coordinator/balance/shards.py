@@ -190,7 +190,7 @@ def cpu_of(node: str, view: ClusterView) -> float:
     return view.beats[node].cpu if node in view.beats else 0
 
 
-def busy_groups(map: ShardMap, view: ClusterView) -> list[str]:
+def overloaded_groups(map: ShardMap, view: ClusterView) -> list[str]:
     """Return the groups with significant load whose primaries are not idle."""
     return [
         id

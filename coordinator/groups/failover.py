@@ -163,7 +163,7 @@ def _keeping_min_quorum(group: Group, members: Members, primary: str, map: Shard
     acknowledge the opening entry only when they have all entries before it.
 
     A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
-    disk depends on that disk. So it shrinks below the minimum quorum only after a wait, and only if other nodes can refill it.
+    disk depends on that disk. So it shrinks below the minimum quorum only after a wait, and if others can refill it.
     """
     learners = tuple(m for m in group.learners if not view.is_missing(m))
     needed = _members_to_keep(group, map)

@@ -331,7 +331,7 @@ def take_back(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
 
 
 def spares_beside(used: set[str], map: ShardMap, view: ClusterView, is_urgent: bool = False) -> list[Member]:
-    """Return the nodes outside `used` that could become learners. A group below its minimum quorum waits for no quarantine."""
+    """Return the nodes outside `used` that could become learners. Below the minimum quorum, quarantine is ignored."""
     unfit = used | view.full | (set() if is_urgent else view.quarantined)
     up = [id for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
     return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m)]

@@ -195,7 +195,7 @@ class Transactions(TimedComponent):
         return _Commit(txn, step, with_decision, [*prepared.values()], [{}] * len(batch), growth or None)
 
     def _check_min_quorum(self, group: Group, keyspace: str) -> None:
-        """Refuse at once if a group has fewer disks than its minimum quorum (R13). Each intent would need resolving later."""
+        """Refuse at once if a group is below its minimum quorum (R13). Each intent would need resolving later."""
         map, needed = self._node.map, min_quorum_of(keyspace, group, self._node.map)
         returned = sum([member.node in self._node.returned for member in group.members])
         if members_up(group, map) + returned < needed:

@@ -33,7 +33,7 @@ HOT_LOAD_MIN = 100
 
 
 def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> status.Health:
-    """`silent` maps the groups that do not answer this node to the reason. `beats` is the result of a heartbeat poll."""
+    """`silent` maps the groups that do not answer this node to the reason. `beats` has the polled heartbeats."""
     groups = node.map.groups.values()
     short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
     not_served = [reason for group in groups for reason in _primary_reasons(node, group, beats)]

@@ -92,7 +92,7 @@ def groups_at_risk(map: PublicMap) -> list[Finding]:
 
 
 def _members_needed(group: PublicGroup, map: PublicMap) -> int:
-    """Return the highest minimum quorum of the group's keyspaces, or the members that a failover must seal (quorum.py)."""
+    """Return the highest minimum quorum of the group's keyspaces, or the members that a failover must seal."""
     count, highest = len(group.members), majority(group.replication_factor)
     quorums = [map.keyspaces[shard.keyspace].min_copies or highest for shard in map.shards if shard.group == group.id]
     write_quorum = max(majority(count), min(count, highest))

@@ -190,7 +190,7 @@ class Cluster:
         machine.start(process.now_ns)
 
     def forget(self, process: Process, image: Image, is_whole_disk: bool) -> bool:
-        """Put an older log or disk into a node that is down, if a recorded log end shows the loss. Return whether one does."""
+        """Put an older log or disk into a node that is down, if it can detect the loss. Return whether it can."""
         disk = process.disk
         assert disk is not None
         assert not process.alive

@@ -170,7 +170,7 @@ def draw_shape(world: World, haste: int = 0) -> Shape:
 
 
 def with_min_quorum(shape: Shape, random: Random) -> Shape:
-    """Draw the settings of R13. The minimum quorum is lowered in some runs, and wherever the nodes could not reach it."""
+    """Draw the settings of R13. The minimum quorum is lowered in some runs, and where the nodes could not reach it."""
     needed = majority(shape.knobs.replication_factor)
     copies = random.randint(1, needed) if random.random() < LOWERED_RUNS else needed
     copies = min(copies, shape.nodes - shape.joining)
