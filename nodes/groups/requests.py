@@ -61,9 +61,9 @@ from bus_kv.protocol.codec import (
     join_replies,
     shaped,
 )
-from bus_kv.protocol.quorum import below_min_quorum, default_min_quorum, min_quorum_of, min_quorums
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.operations import KIND_NAMES, require_kinds
+from bus_kv.protocol.quorum import below_min_quorum, default_min_quorum, min_quorum_of, min_quorums
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
 from bus_kv.protocol.replies import (
     BatchResults,

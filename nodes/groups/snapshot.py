@@ -4,8 +4,8 @@ The snapshot is the primary's state up to the watermark at the first request. Fl
 are read. The chunks omit later writes, which follow in the log. The learner writes the watermark last, so a learner
 that dies during the transfer starts again from nothing. It asks for the next chunk while it still writes earlier ones.
 
-Detached ranges that the group has given and the primary still has are copied in the same way, before the watermark. If the
-group gives or takes a detached range while its own chunks are read, the transfer restarts.
+Detached ranges that the group has given and the primary still has are copied in the same way, before the watermark. If
+the group gives or takes a detached range while its own chunks are read, the transfer restarts.
 
 Only a learner discards its log, because a member may have acknowledged the entries. A member that needs a snapshot
 reports that in its heartbeat, leaves the configuration and returns as a learner (R8).
@@ -138,7 +138,7 @@ class Snapshots(TimedComponent):
         self,
         replica: Replica,
         detached: str,
-        mark: Mark,
+        mark: Watermark,
         reply: Reply[SnapshotChunk | Trimmed],
         read: StateChunk | Failed,
     ) -> None:
