@@ -26,6 +26,7 @@ from bus_kv.protocol.messages.base import T, bind, to_wire
 from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
 from bus_kv.protocol.messages.events import decode_suspicion
 from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.operations import require_kinds
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import DataRequest, InfoRequest, RoutedRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_clusters, changed_records
@@ -404,6 +405,8 @@ class NodeMachine(Context):
             if scope is not None:
                 scope.set_keyspace(fields)
             request = parse_request(verb, fields, self.sizes)
+            if isinstance(request, DataRequest) and request.batch.atomic and self.map.keyspaces:
+                require_kinds(self.map.format, request.batch.kinds)  # a participant's refusal looks like a conflict
             if scope is not None:
                 scope.check_request(verb, request, self.map)
         except BusKVError as error:

@@ -16,7 +16,6 @@ phase 3 first.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
 from functools import partial
 
 from bus_kv.core.disk import Trim
@@ -24,12 +23,12 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, NotPrimary, OutcomeUnknown, Overloaded, StaleEpoch, from_body
 from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS, REFRESH_ROOM, TAIL_BYTES_MAX, Knobs
 from bus_kv.protocol import batch as b
+from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges, RangesChange
 from bus_kv.protocol.replies import CountPage, DeletedPage, GroupReply, ImportReply, ScanPage
-from bus_kv.protocol.requests import HistoryRequest, ImportRequest, ReceiptRequest, ScanRequest, ShardRequest
 from bus_kv.protocol.shard_map import Group, Member
 from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
@@ -248,7 +247,7 @@ class Replica:
         )
         if is_full or log.tail.bytes > knobs.tail_bulk_bytes_max:
             silent = log.progress.silent_members(log.now_ns) if log.progress else []
-            is_bulk = isinstance(request.query, ImportRequest) or request.batch.value_bytes > BULK_BYTES
+            is_bulk = isinstance(request.query, r.ImportRequest) or request.batch.value_bytes > BULK_BYTES
             if is_full and silent:
                 return Overloaded(f"group {self.id} holds too many uncommitted writes: start {', '.join(silent)}")
             if is_full or (is_bulk and not silent):  # without its members, the group commits no refresh anyway
@@ -312,9 +311,9 @@ class Replica:
 
     # ---- queries: scan, history, receipt, import ----
 
-    def _query(self, request: Request, query: ShardRequest) -> None:
+    def _query(self, request: Request, query: r.ShardRequest) -> None:
         log, store, level = self.log, self.store, query.consistency or "quorum"
-        if isinstance(query, ReceiptRequest):
+        if isinstance(query, r.ReceiptRequest):
             if log.waiting_count > self._knobs.calls_max:
                 request.respond(Overloaded(f"group {self.id} has too many requests"))
                 return
@@ -322,44 +321,44 @@ class Replica:
             on_confirmed = partial(self._reply_to_receipt, request, query.version)
             log.reply_when_confirmed(level, request.deadline_ns, on_confirmed, None, log.applied_seq)
             return
-        if isinstance(query, ImportRequest):
+        if isinstance(query, r.ImportRequest):
             self._import(request, query)
             return
-        if isinstance(query, HistoryRequest):
+        if isinstance(query, r.HistoryRequest):
             tokens = Ranges.of([(query.key, query.key + b"\0")])
         else:
             assert query.end is not None, "a range of tokens has an end"
             tokens = Ranges.of([(query.start, query.end)])
-            if query.export or query.refreshed:  # they read at a cut, which has waited for its transactions (B2)
+            if isinstance(query, r.ExportRequest | r.RefreshedRequest):  # their cut has waited for transactions (B2)
                 self._read_page(request, query, tokens)
                 return
-            level = level if query.erase is None else "quorum"  # a write waits at any level
+            level = "quorum" if isinstance(query, r.DeletePrefixRequest) else level  # a write waits at any level
         read = partial(self._read_page, request, query, tokens)
         store.blocked_reads.when_resolved(tokens, level, request.deadline_ns, read, request.respond)
 
-    def _read_page(self, request: Request, query: HistoryRequest | ScanRequest, wanted: Ranges) -> None:
+    def _read_page(self, request: Request, query: r.HistoryRequest | r.AnyRangeRequest, wanted: Ranges) -> None:
         store, level = self.store, query.consistency or "quorum"
         on_page = partial(self._on_page, request, level, store.ranges.losses)
-        if isinstance(query, ScanRequest) and query.erase is not None:  # it covers whatever the group has of the range
+        if isinstance(query, r.DeletePrefixRequest):  # it covers whatever the group has of the range
             wanted &= store.ranges.committed
         if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
             if wanted & store.ranges.imported and not store.flusher.is_awaited:
                 store.flusher.barrier(lambda: None)  # a restore has sent its last chunk
             request.respond(outside(self.id))
-        elif isinstance(query, HistoryRequest):
+        elif isinstance(query, r.HistoryRequest):
             self._scans.history(query, on_page)
-        elif query.export:
+        elif isinstance(query, r.ExportRequest):
             self._scans.export(query, on_page)
-        elif query.refreshed:
+        elif isinstance(query, r.RefreshedRequest):
             on_page(store.at_cuts.page(query, store.sizes.page))
-        elif query.erase is not None:
+        elif isinstance(query, r.DeletePrefixRequest):
             self._find_keys(request, query, wanted.pairs)
         elif request.is_for_watch:  # the watch delivers what newer intents will write
             self._scans.scan(query, on_page, request.deadline_ns)
         else:
             self._scan_one_moment(request, query, wanted, on_page)
 
-    def _scan_one_moment(self, request: Request, query: ScanRequest, wanted: Ranges, on_page: OnPage) -> None:
+    def _scan_one_moment(self, request: Request, query: r.ScanRequest, wanted: Ranges, on_page: OnPage) -> None:
         """Read a page at a moment when its range has no intent, not even one that is newer than the request."""
         holders = partial(self.store.blocked_reads.holders, wanted, query.consistency or "quorum")
 
@@ -394,7 +393,7 @@ class Replica:
         deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
         log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
 
-    def _import(self, request: Request, query: ImportRequest) -> None:
+    def _import(self, request: Request, query: r.ImportRequest) -> None:
         if refusal := self._overload(request):
             request.respond(refusal)
             return
@@ -422,20 +421,19 @@ class Replica:
 
     # ---- delete_prefix: find a page of keys, then delete them in one batch ----
 
-    def _find_keys(self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]) -> None:
+    def _find_keys(self, request: Request, query: r.DeletePrefixRequest, ranges: list[tuple[bytes, bytes]]) -> None:
         if request.is_answered:  # it has timed out
             return
         on_page = partial(self._delete_keys, request, query, ranges)
         if not ranges:
             on_page({"items": [], "next": None})
             return
-        start, end = ranges[0]
-        self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
+        self._scans.scan(query.scan(*ranges[0]), on_page, request.deadline_ns)
 
     def _delete_keys(
         self,
         request: Request,
-        query: ScanRequest,
+        query: r.DeletePrefixRequest,
         ranges: list[tuple[bytes, bytes]],
         page: ScanPage | CountPage | BusKVError,
     ) -> None:
@@ -489,14 +487,14 @@ class Replica:
         self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[1])
 
 
-def delete_prefix_batch(query: ScanRequest, page: ScanPage) -> Batch:
+def delete_prefix_batch(query: r.DeletePrefixRequest, page: ScanPage) -> Batch:
     """Return the batch that deletes the keys of a page, under the request's id.
 
     It begins with a marker that names the prefix. A repeated request finds other keys, so the group recognizes it by
     the marker and returns the first result (R6). A second marker at the end records that more keys remain.
     """
-    assert query.erase is not None
-    client, number = query.erase
+    assert query.request_id is not None
+    client, number = query.request_id
     prefix, _ = query.keys or (b"", None)
     marker = (b.DELETE_PREFIX, NO_KEYSPACE + query.start + prefix)
     operations = [marker, *[(b.DELETE, item["key"]) for item in page["items"]]]
@@ -515,7 +513,7 @@ def delete_prefix_batch(query: ScanRequest, page: ScanPage) -> Batch:
 
 
 def delete_prefix_result(
-    query: ScanRequest, reply: BatchReply | BusKVError, may_be_gained: bool
+    query: r.DeletePrefixRequest, reply: BatchReply | BusKVError, may_be_gained: bool
 ) -> DeletedPage | BusKVError:
     """Return the number of deleted keys, the last version, and where to continue.
 

@@ -22,7 +22,7 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
-from bus_kv.protocol.requests import HistoryRequest, ScanRequest
+from bus_kv.protocol.requests import HistoryRequest, RangeRequest
 from bus_kv.protocol.shard_map import ShardMap
 from nodes.kv.request import Request
 
@@ -58,10 +58,10 @@ class Samples:
     def pick(self, request: Request, took_ns: int) -> None:
         """Pick from the operations of a request that a replica has answered. Most requests cost one subtraction."""
         tokens: Sequence[bytes] = request.batch.keys
-        if (query := request.query) is not None and isinstance(query, ScanRequest | HistoryRequest):
-            tokens = [query.start if isinstance(query, ScanRequest) else query.key]
+        if (query := request.query) is not None and isinstance(query, RangeRequest | HistoryRequest):
+            tokens = [query.start if isinstance(query, RangeRequest) else query.key]
         while self._skip < len(tokens):
-            is_key = not isinstance(query, ScanRequest)
+            is_key = not isinstance(query, RangeRequest)
             client = "" if request.batch.is_read else request.batch.client_of(self._skip)  # a read's is unchecked
             self._picks.append((tokens[self._skip], is_key, client, took_ns))
             if len(self._picks) == PICKS_MAX:

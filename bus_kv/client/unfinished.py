@@ -18,7 +18,7 @@ from bus_kv.errors import BusKVError, Internal, from_body
 from bus_kv.protocol.batch import ABORT, CHECK, GET, Batch, Sizes, split_batch
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.replies import OperationOutcome
-from bus_kv.protocol.requests import DataRequest, RequestId, ScanRequest
+from bus_kv.protocol.requests import DataRequest, DeletePrefixRequest, RequestId
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.protocol.transactions import deciding_key_of
 from bus_kv.protocol.verbs import parse_request
@@ -61,8 +61,8 @@ def writes_of_call(
         request = parse_request(verb, decode_body(body)[1], sizes)
     except BusKVError:
         return {}
-    if isinstance(request, ScanRequest) and request.erase is not None:
-        client, number = request.erase
+    if isinstance(request, DeletePrefixRequest) and request.request_id is not None:
+        client, number = request.request_id
         return {WriteId(client, request.keyspace, number, 0, b"", body): [(request.keyspace, None)]}
     if not isinstance(request, DataRequest) or request.request_id is None:
         return {}

@@ -48,45 +48,78 @@ class DataRequest:
 
 
 @dataclass(slots=True)
-class ScanRequest:
-    """A scan of [start, end). An `end` of None is the end of the keyspace.
-
-    The bounds are keys at first, positions after `locate`, and tokens inside a replica.
-    """
+class RangeRequest:
+    """A request about [start, end). An `end` of None is the end of the keyspace. Inside a replica they are tokens."""
 
     keyspace: str
     consistency: str | None
     start: bytes = b""
     end: bytes | None = None
+    verb: str = field(default="scan", init=False)
+    """On the wire, all kinds have the form of a scan."""
+
+    def _as_scan(self, keys: KeyRange | None = None, **own: object) -> dict[str, object]:
+        fields: dict[str, object] = {"start": self.start, "end": self.end, "limit": knobs.SCAN_LIMIT_DEFAULT}
+        fields |= {"reverse": False, "keys_only": False, "count_only": False, "erase": None}
+        fields |= {"keys": keys and dict(zip(("start", "end"), keys, strict=True)), "consistency": self.consistency}
+        return fields | own
+
+
+@dataclass(slots=True)
+class ScanRequest(RangeRequest):
+    """Reads or counts a page of keys. The bounds are keys at first, and positions after `locate`."""
+
     limit: int = knobs.SCAN_LIMIT_DEFAULT
     reverse: bool = False
     keys_only: bool = False
     count_only: bool = False
-    erase: RequestId | None = None
-    """Request id of a `delete_prefix`, which deletes the keys found. ("", 0): the gateway assigns an id."""
     keys: KeyRange | None = None
     """Filter on the keys in a hash keyspace, where positions are not in key order."""
     cursor: tuple[str, bytes] | None = None
     """The decoded cursor, (kind, position or key), until `locate` applies it."""
-    export: tuple[b.Version, b.Version] | None = None
-    """Read the records with versions in (after, until] as Arrow, in that order. The bounds are positions at once."""
-    refreshed: tuple[b.Version, b.Version] | None = None
-    """Read the TTLs that were refreshed in (after, until], where `until` is a recent cut. Bounds are as in `export`."""
-    verb: str = field(default="scan", init=False)
 
     def to_wire(self) -> dict[str, object]:
-        fields: dict[str, object] = {
-            "start": self.start,
-            "end": self.end,
-            "limit": self.limit,
-            "reverse": self.reverse,
-            "keys_only": self.keys_only,
-            "count_only": self.count_only,
-            "erase": self.erase and [*self.erase],
-            "keys": self.keys and dict(zip(("start", "end"), self.keys, strict=True)),
-            "consistency": self.consistency,
-        }
-        return fields | given(export=self.export, refreshed=self.refreshed)
+        flags = {"reverse": self.reverse, "keys_only": self.keys_only, "count_only": self.count_only}
+        return self._as_scan(self.keys, limit=self.limit, **flags)
+
+
+@dataclass(slots=True, kw_only=True)
+class DeletePrefixRequest(RangeRequest):
+    """Deletes a page of keys. The bounds and `keys` are those of a scan."""
+
+    request_id: RequestId | None
+    """None until the gateway has assigned one."""
+    limit: int = knobs.DELETE_PREFIX_KEYS_MAX
+    keys: KeyRange | None = None
+
+    def scan(self, start: bytes, end: bytes | None) -> ScanRequest:
+        """Return the scan that finds the keys to delete in this part of the range."""
+        return ScanRequest(self.keyspace, self.consistency, start, end, self.limit, keys_only=True, keys=self.keys)
+
+    def to_wire(self) -> dict[str, object]:
+        return self._as_scan(self.keys, limit=self.limit, keys_only=True, erase=self.request_id)
+
+
+@dataclass(slots=True, kw_only=True)
+class ExportRequest(RangeRequest):
+    """Reads the records with `versions` in (after, until] as Arrow, in that order. The bounds are positions."""
+
+    versions: tuple[b.Version, b.Version]
+
+    def to_wire(self) -> dict[str, object]:
+        return self._as_scan(export=self.versions)
+
+
+@dataclass(slots=True, kw_only=True)
+class RefreshedRequest(RangeRequest):
+    """Reads the TTLs that were refreshed in (after, until], where `until` is a recent cut. The bounds are positions."""
+
+    versions: tuple[b.Version, b.Version]
+    limit: int = knobs.SCAN_LIMIT_DEFAULT
+    cursor: tuple[str, bytes] | None = None
+
+    def to_wire(self) -> dict[str, object]:
+        return self._as_scan(limit=self.limit, refreshed=self.versions)
 
 
 @dataclass(slots=True)
@@ -176,7 +209,8 @@ class SliceRequest:
         return f"{self.node}.{self.number}.{self.start}.{self.size}"
 
 
-ShardRequest: TypeAlias = ScanRequest | HistoryRequest | ReceiptRequest | ImportRequest
+AnyRangeRequest: TypeAlias = ScanRequest | DeletePrefixRequest | ExportRequest | RefreshedRequest
+ShardRequest: TypeAlias = AnyRangeRequest | HistoryRequest | ReceiptRequest | ImportRequest
 """Requests that a gateway forwards without batching."""
 RoutedRequest: TypeAlias = DataRequest | ShardRequest | ChangesRequest
 """A request that a node passes to the groups of a keyspace."""
@@ -266,18 +300,22 @@ def parse_cursor(cursor: str, reverse: bool) -> tuple[str, bytes]:
     raise MalformedRequest("cursor must come from a scan with the same fields")
 
 
-def locate(request: ScanRequest, policy: str) -> None:
+def is_reverse(request: RangeRequest) -> bool:
+    return isinstance(request, ScanRequest) and request.reverse
+
+
+def locate(request: RangeRequest, policy: str) -> None:
     """Convert the request's bounds to positions under this keyspace policy, and apply its cursor."""
-    if policy == "hash" and not (request.export or request.refreshed):
+    if policy == "hash" and isinstance(request, ScanRequest | DeletePrefixRequest):
         if request.start or request.end is not None:
             request.keys = request.start, request.end
         request.start, request.end = b"", None
-    if request.cursor is None:
+    if not isinstance(request, ScanRequest | RefreshedRequest) or request.cursor is None:
         return
     (kind, position), request.cursor = request.cursor, None
     if kind == _AT_KEY:
-        position = position_of(policy, position) + (b"\0" if request.reverse else b"")
-    if request.reverse:
+        position = position_of(policy, position) + (b"\0" if is_reverse(request) else b"")
+    if is_reverse(request):
         request.end = lower_end(request.end, position)
     else:
         request.start = max(request.start, position)
@@ -293,9 +331,9 @@ def prefix_end(prefix: bytes) -> bytes | None:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
-def make_cursor(request: ScanRequest, position: bytes) -> str:
+def make_cursor(request: RangeRequest, position: bytes) -> str:
     """Return the cursor of the page that starts at `position`, or in reverse ends just before it."""
-    return (_REVERSE if request.reverse else _FORWARD) + position.hex()
+    return (_REVERSE if is_reverse(request) else _FORWARD) + position.hex()
 
 
 def cursor_at(key: bytes) -> str:
@@ -303,9 +341,9 @@ def cursor_at(key: bytes) -> str:
     return _AT_KEY + key.hex()
 
 
-def within(request: ScanRequest, start: bytes, end: bytes | None) -> tuple[ScanRequest, bytes | None]:
-    """Clip a scan to [start, end). Also return the position at which it continues, or None."""
+def within(request: AnyRangeRequest, start: bytes, end: bytes | None) -> tuple[AnyRangeRequest, bytes | None]:
+    """Clip a request to [start, end). Also return the position at which it continues, or None."""
     clipped = replace(request, start=max(request.start, start), end=lower_end(request.end, end))
-    if request.reverse:
+    if is_reverse(request):
         return clipped, clipped.start if clipped.start != request.start else None
     return clipped, clipped.end if clipped.end != request.end else None

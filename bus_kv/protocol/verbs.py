@@ -83,9 +83,8 @@ class DeletePrefixFields(Fields):
         if not self.prefix:
             raise MalformedRequest("delete_prefix needs a prefix")
         b.check_keys([self.prefix])
-        scan = r.ScanRequest(head.keyspace, head.consistency, self.prefix, r.prefix_end(self.prefix), keys_only=True)
-        scan.limit, scan.erase = knobs.DELETE_PREFIX_KEYS_MAX, head.request_id or ("", 0)
-        return scan
+        end = r.prefix_end(self.prefix)
+        return r.DeletePrefixRequest(head.keyspace, head.consistency, self.prefix, end, request_id=head.request_id)
 
 
 class TxnFields(Fields):
@@ -143,14 +142,14 @@ class PageFields(RangeFields):
     export: tuple[VersionField, VersionField] | None = None
     refreshed: tuple[VersionField, VersionField] | None = None
 
-    def scan(self, keyspace: str, consistency: str | None) -> r.ScanRequest:
+    def scan(self, keyspace: str, consistency: str | None, keys: r.KeyRange | None = None) -> r.AnyRangeRequest:
         start, end = self.bounds()
         if self.export:
-            return r.ScanRequest(keyspace, "quorum", start, end, export=self.export)
+            return r.ExportRequest(keyspace, "quorum", start, end, versions=self.export)
         if self.refreshed:
-            return r.ScanRequest(keyspace, "quorum", start, end, self.limit, refreshed=self.refreshed)
+            return r.RefreshedRequest(keyspace, "quorum", start, end, limit=self.limit, versions=self.refreshed)
         flags = self.reverse, self.keys_only, self.count_only
-        return r.ScanRequest(keyspace, consistency, start, end, self.limit, *flags)
+        return r.ScanRequest(keyspace, consistency, start, end, self.limit, *flags, keys)
 
 
 class ScanFields(PageFields):
@@ -166,7 +165,8 @@ class ScanFields(PageFields):
         if self.prefix:
             request.start = max(request.start, self.prefix)
             request.end = r.lower_end(request.end, r.prefix_end(self.prefix))
-        request.cursor = None if self.cursor is None else r.parse_cursor(self.cursor, self.reverse)
+        if self.cursor is not None and isinstance(request, r.ScanRequest | r.RefreshedRequest):
+            request.cursor = r.parse_cursor(self.cursor, self.reverse)
         return request
 
 
@@ -439,19 +439,17 @@ class ShardHistoryFields(KeyArguments):
     before: VersionField | None = None
 
 
-def parse_shard_scan(body: object) -> r.ScanRequest:
+def parse_shard_scan(body: object) -> r.AnyRangeRequest:
     """Parse the field `scan` of a shard request."""
     scan = _read(_without_nulls(body), ShardScanFields, "scan")
-    request = scan.scan("default", scan.consistency)
-    if scan.keys is not None:
-        request.keys = _read(_without_nulls(scan.keys), RangeFields, "keys").bounds()
-    if scan.erase is not None:
-        request.erase = parse_request_id(":".join(map(str, scan.erase)))
-        prefix = request.start + (request.keys[0] if request.keys else b"")
-        if request.count_only or request.export or request.refreshed or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
-            raise MalformedRequest("erase takes a start that is a key, and no count_only or export")
-        request.limit = min(request.limit, knobs.DELETE_PREFIX_KEYS_MAX)
-    return request
+    keys = None if scan.keys is None else _read(_without_nulls(scan.keys), RangeFields, "keys").bounds()
+    if scan.erase is None:
+        return scan.scan("default", scan.consistency, keys)
+    id, limit = parse_request_id(":".join(map(str, scan.erase))), min(scan.limit, knobs.DELETE_PREFIX_KEYS_MAX)
+    prefix, _ = keys or (b"", None)
+    if scan.count_only or scan.export or scan.refreshed or len(scan.start + prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
+        raise MalformedRequest("erase takes a start that is a key, and no count_only or export")
+    return r.DeletePrefixRequest("default", scan.consistency, *scan.bounds(), request_id=id, limit=limit, keys=keys)
 
 
 def parse_shard_history(body: object) -> r.HistoryRequest:

@@ -24,7 +24,7 @@ from bus_kv.protocol.codec import Codec, context_in
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
-from bus_kv.protocol.requests import DataRequest, ScanRequest, ShardRequest, locate
+from bus_kv.protocol.requests import DataRequest, DeletePrefixRequest, RangeRequest, ShardRequest, locate
 from bus_kv.protocol.shard_map import Stretch
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, Columns, Lane, PendingBatch, Route
@@ -195,11 +195,11 @@ class Gateway(Router):
         request.consistency = request.consistency or keyspace.consistency
         if not isinstance(request, DataRequest):
             identity = None
-            if isinstance(request, ScanRequest):
+            if isinstance(request, RangeRequest):
                 locate(request, keyspace.policy)
                 identity = keyspace.identity
-                if request.erase == ("", 0):  # a delete_prefix without a request_id
-                    request.erase = self._node.request_ids.next()
+            if isinstance(request, DeletePrefixRequest):
+                request.request_id = request.request_id or self._node.request_ids.next()
             self._start_page(Page(request, trace, identity), respond, now_ns)
             return
         batch = request.batch

@@ -1,20 +1,12 @@
-"""Gateway requests that go to one group at a time: scan, delete_prefix, history, receipt and import."""
+"""Gateway requests that go to one group at a time: those about a range, history, receipt and import."""
 
 from __future__ import annotations
 
 from bus_kv.errors import BusKVError, NoShard, ShardUnknown
 from bus_kv.protocol import replies
+from bus_kv.protocol import requests as r
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.replies import GroupReply, VerbReply
-from bus_kv.protocol.requests import (
-    HistoryRequest,
-    ImportRequest,
-    ReceiptRequest,
-    ScanRequest,
-    ShardRequest,
-    make_cursor,
-    within,
-)
 from bus_kv.protocol.shard_map import DeletedRange, ShardMap, Stretch
 from bus_kv.routing.router import being_replaced
 
@@ -26,7 +18,7 @@ class Page:
     only once. A receipt visits groups until one of them knows its epoch.
     """
 
-    def __init__(self, request: ShardRequest, trace: str = "", identity: int | None = None) -> None:
+    def __init__(self, request: r.ShardRequest, trace: str = "", identity: int | None = None) -> None:
         """With `identity`, the page is only valid in the keyspace that has this `Keyspace.identity` (S7)."""
         self.request, self.trace, self._identity = request, trace, identity
         self._is_replaced = self.has_changed = False
@@ -48,17 +40,17 @@ class Page:
 
     @property
     def request_id(self) -> str | None:
-        erase = self.request.erase if isinstance(self.request, ScanRequest) else None
-        return None if erase is None else f"{erase[0]}:{erase[1]}"
+        id = self.request.request_id if isinstance(self.request, r.DeletePrefixRequest) else None
+        return id and "{}:{}".format(*id)
 
     def route(self, map: ShardMap) -> str | None:
         request = self.request
-        if isinstance(request, ReceiptRequest):
+        if isinstance(request, r.ReceiptRequest):
             return self._group_for_receipt(request, map)
-        if isinstance(request, HistoryRequest):
+        if isinstance(request, r.HistoryRequest):
             shard = map.shard_of(request.keyspace, request.key)
             return shard.group if shard else None
-        if isinstance(request, ImportRequest):
+        if isinstance(request, r.ImportRequest):
             shard = map.shard_at(request.keyspace, request.start)
             return shard.group if shard else None
         known = map.keyspaces.get(request.keyspace)
@@ -66,7 +58,7 @@ class Page:
             self._is_replaced = True
             return None
         found = [s for s in map.stretches(request.keyspace) if _overlap(s, request)]
-        if request.erase is not None:
+        if isinstance(request, r.DeletePrefixRequest):
             # Only the group that had a deleted shard recognizes a repeat of this request (H8).
             was = [w for w in map.was if w.keyspace == request.keyspace and _overlap(w, request)]
             if found != self._stretches:  # keys may have moved to a group that had none
@@ -78,13 +70,13 @@ class Page:
             return group
         if not found:
             return None
-        stretch = found[-1 if request.reverse else 0]
-        clipped, self._resume_at = within(request, stretch.start, stretch.end)
+        stretch = found[-1 if r.is_reverse(request) else 0]
+        clipped, self._resume_at = r.within(request, stretch.start, stretch.end)
         self.has_changed |= self.group_request is not request and self.group_request != clipped
         self.group_request = clipped
         return stretch.group
 
-    def _group_for_receipt(self, request: ReceiptRequest, map: ShardMap) -> str | None:
+    def _group_for_receipt(self, request: r.ReceiptRequest, map: ShardMap) -> str | None:
         shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
         if shard is None:
             return None
@@ -108,27 +100,31 @@ class Page:
         fields |= {} if self.handed is None else {"handed": self.handed}
         fields |= {} if self._identity is None else {"identity": self._identity}
         fields |= {"trace": self.trace} if self.trace else {}
-        return fields, len(request.rows) if isinstance(request, ImportRequest) else 0
+        return fields, len(request.rows) if isinstance(request, r.ImportRequest) else 0
 
     def read(self, fields: object) -> GroupReply:
         match self.request:
-            case ReceiptRequest():
+            case r.ReceiptRequest():
                 return shaped(fields, replies.ReceiptReply)
-            case HistoryRequest():
+            case r.HistoryRequest():
                 return shaped(fields, replies.HistoryPage)
-            case ImportRequest():
+            case r.ImportRequest():
                 return shaped(fields, replies.ImportReply)
-            case ScanRequest() as scan if scan.erase or scan.export:
-                return shaped(fields, replies.DeletedPage) if scan.erase else shaped(fields, replies.ExportPage)
-            case ScanRequest() as scan:
-                return shaped(fields, replies.CountPage) if scan.count_only else shaped(fields, replies.ScanPage)
+            case r.DeletePrefixRequest():
+                return shaped(fields, replies.DeletedPage)
+            case r.ExportRequest():
+                return shaped(fields, replies.ExportPage)
+            case r.ScanRequest(count_only=True):
+                return shaped(fields, replies.CountPage)
+            case r.ScanRequest() | r.RefreshedRequest():
+                return shaped(fields, replies.ScanPage)
 
     def result(self, reply: GroupReply | BusKVError) -> VerbReply | BusKVError | None:
         """Convert a group's reply to the client's. Return None if the next group must be queried."""
         request = self.request
-        if isinstance(reply, NoShard) and isinstance(request, ReceiptRequest):
+        if isinstance(reply, NoShard) and isinstance(request, r.ReceiptRequest):
             return ShardUnknown(f"there is no shard {request.shard!r}; see `bus-kv shards list`")
-        if isinstance(reply, NoShard) and isinstance(request, ScanRequest):
+        if isinstance(reply, NoShard) and isinstance(request, r.RangeRequest):
             if self._is_replaced:
                 return being_replaced(request.keyspace)
             reply, self._resume_at, self._groups = _empty_page(request), None, []  # no shard has the rest of the range
@@ -149,22 +145,23 @@ class Page:
                 return None
             has_more = reply["next"] is not None or len(self._groups) > 1 or self._is_skipped
             return {"results": [{"deleted": reply["deleted"], "version": reply["version"], "more": has_more}]}
-        assert isinstance(request, ScanRequest), "`read` has checked that the page fits the request"
+        assert isinstance(request, r.RangeRequest), "`read` has checked that the page fits the request"
         position = self._resume_at if reply["next"] is None else reply["next"]
-        cursor = None if position is None else make_cursor(request, position)
+        cursor = None if position is None else r.make_cursor(request, position)
         if "count" in reply:
             return {"count": reply["count"], "cursor": cursor}
         return {"items": reply["items"], "cursor": cursor}
 
 
-def _empty_page(request: ScanRequest) -> GroupReply:
-    if request.erase:
+def _empty_page(request: r.RangeRequest) -> GroupReply:
+    if isinstance(request, r.DeletePrefixRequest):
         return {"deleted": 0, "version": None, "next": None}
-    if request.export:
+    if isinstance(request, r.ExportRequest):
         return {"rows": b"", "after": None, "next": None}
-    return {"count": 0, "next": None} if request.count_only else {"items": [], "next": None}
+    is_count = isinstance(request, r.ScanRequest) and request.count_only
+    return {"count": 0, "next": None} if is_count else {"items": [], "next": None}
 
 
-def _overlap(stretch: Stretch | DeletedRange, request: ScanRequest) -> bool:
+def _overlap(stretch: Stretch | DeletedRange, request: r.RangeRequest) -> bool:
     begins_before = request.end is None or stretch.start < request.end
     return begins_before and (stretch.end is None or request.start < stretch.end)

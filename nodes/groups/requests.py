@@ -46,6 +46,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
+from bus_kv.protocol import requests as r
 from bus_kv.protocol import verbs
 from bus_kv.protocol.batch import ABORT, DECIDE, TXN_STEP, Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import (
@@ -74,15 +75,7 @@ from bus_kv.protocol.replies import (
     failure_headers,
     result_of,
 )
-from bus_kv.protocol.requests import (
-    HistoryRequest,
-    ImportRequest,
-    ReceiptRequest,
-    ScanRequest,
-    ShardRequest,
-    cursor_at,
-    within,
-)
+from bus_kv.protocol.requests import cursor_at, within
 from bus_kv.protocol.shard_map import Keyspace, ShardMap
 from bus_kv.protocol.transactions import check_steps, step_of
 from bus_kv.protocol.verbs import VERBS
@@ -198,13 +191,13 @@ class Requests:
             reply_to.ops = (batch, node.map.shard_ids(keyspace, batch.keys))
             return group, keyspace, Request(batch, batch.encode(), epoch, deadline_ns, self.reply, reply_to)
 
-        query: ShardRequest
+        query: r.ShardRequest
         if "receipt" in fields:
-            query = ReceiptRequest("default", group, b.as_version(fields["receipt"]))
+            query = r.ReceiptRequest("default", group, b.as_version(fields["receipt"]))
         elif "history" in fields:
             query = verbs.parse_shard_history(fields["history"])
         elif "import" in fields:
-            query, level = ImportRequest(keyspace, b"", shaped(fields["import"], bytes)), "quorum"
+            query, level = r.ImportRequest(keyspace, b"", shaped(fields["import"], bytes)), "quorum"
         else:
             query = verbs.parse_shard_scan(fields["scan"])
             if shard is not None:
@@ -239,7 +232,7 @@ class Requests:
                 raise NotPrimary(f"group {group} is not served here; read the map")
             if node.map.format < FORMAT and not replica.not_serving(request.epoch):  # only a primary surely has a map
                 require_kinds(node.map.format, request.batch.kinds)
-            if keyspace in node.map.rename_targets and _deletes(request):
+            if keyspace in node.map.rename_targets and isinstance(request.query, r.DeletePrefixRequest):
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
             self._check_min_quorum(replica.log, keyspace, request)
@@ -249,9 +242,9 @@ class Requests:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)
-            if node.log_stalled and (not request.batch.is_read or isinstance(request.query, ImportRequest)):
+            if node.log_stalled and (not request.batch.is_read or isinstance(request.query, r.ImportRequest)):
                 raise node.cannot_write()
-            if isinstance(request.query, ScanRequest | HistoryRequest):
+            if isinstance(request.query, r.RangeRequest | r.HistoryRequest):
                 self._admit_page(request, request.query)
         except BusKVError as refusal:
             if isinstance(refusal, WrongShard):
@@ -271,7 +264,7 @@ class Requests:
         Reads and receipts are refused too, because they would vouch for writes that are on too few disks.
         """
         map, query, batch = self._node.map, request.query, request.batch
-        is_receipt = isinstance(query, ReceiptRequest)
+        is_receipt = isinstance(query, r.ReceiptRequest)
         if (batch if query is None else query).consistency == "one" and not is_receipt:
             return
         if log.progress is None or not log.is_active or request.epoch != log.group.epoch:
@@ -296,7 +289,7 @@ class Requests:
             verb, level, count = KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch.keys)
             contexts = [context for _, _, context in batch.traces] if batch.traces else []
         else:
-            verb = "delete_prefix" if _deletes(request) else query.verb
+            verb = "delete_prefix" if isinstance(request.query, r.DeletePrefixRequest) else query.verb
             level, count = query.consistency or "quorum", 1
             contexts = [request.trace] if request.trace else []
         request.counted_as, request.admitted_ns = (verb, level, count), self._node.now_ns
@@ -317,13 +310,15 @@ class Requests:
         request.span = self._node.tracer.begin(f"{verb} {shard or group}", contexts, known)
         request.trace = request.span.context
 
-    def _admit_page(self, request: Request, query: ScanRequest | HistoryRequest) -> None:
+    def _admit_page(self, request: Request, query: r.RangeRequest | r.HistoryRequest) -> None:
         """Start the timer of a query that reads the disk. If the disk is late, `on_deadline` replies."""
         node = self._node
         if len(self.timers) >= node.knobs.calls_max:
             raise Overloaded("this node has too many pages in progress; send it again")
-        needs_flush = isinstance(query, HistoryRequest) or query.export
-        if (node.flush_stalled and needs_flush) or (node.log_stalled and _deletes(request)):
+        needs_flush = isinstance(query, r.HistoryRequest | r.ExportRequest)
+        if (node.flush_stalled and needs_flush) or (
+            node.log_stalled and isinstance(request.query, r.DeletePrefixRequest)
+        ):
             raise node.cannot_write()
         request.timer = self._last_timer = self._last_timer + 1
         self.timers.start(request.timer, request.deadline_ns, request)
@@ -447,7 +442,7 @@ class Requests:
     def on_deadline(self, now_ns: int) -> None:
         for request in self.timers.pop_due(now_ns):
             text = f"the disk of node {self._node.config.id} is too slow; send it again"
-            if _deletes(request):
+            if isinstance(request.query, r.DeletePrefixRequest):
                 request.respond(OutcomeUnknown(f"{text} with the same request_id"))
             else:
                 request.respond(ShardUnavailable(text))
@@ -467,7 +462,7 @@ def _decode(body: bytes, is_columnar: Callable[[dict[str, object]], bool]) -> di
 
 def _are_batches(fields: dict[str, object]) -> bool:
     requests = fields.get("requests")
-    return type(requests) is list and all(type(r) is dict and "batch" in r for r in requests)
+    return type(requests) is list and all(type(own) is dict and "batch" in own for own in requests)
 
 
 def _epoch_in(body: bytes) -> int:
@@ -508,10 +503,6 @@ def _check_batch(request: Request, sizes: Sizes) -> None:
         batch.consistency = "one"
 
 
-def _deletes(request: Request) -> bool:
-    return isinstance(request.query, ScanRequest) and request.query.erase is not None
-
-
 # ---- keyspace prefixes ----
 
 
@@ -523,14 +514,14 @@ def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace])
             request.batch = request.batch.with_keys(_tokens(request.batch, keyspace, known))
             if not request.batch.is_read:
                 request.raw = request.batch.encode()
-        elif isinstance(query, HistoryRequest):
+        elif isinstance(query, r.HistoryRequest):
             request.query = replace(query, key=known[keyspace].token_of(query.key))
-        elif isinstance(query, ImportRequest):
+        elif isinstance(query, r.ImportRequest):
             # So no repeat of an import can follow a client's delete: a rename begins new epochs (S5).
             if (staging := known[keyspace].staging) is None or staging.reveal:
                 raise PreconditionFailed(f"only a restore imports, and keyspace {keyspace} is not staged; use put")
             request.query = replace(query, prefix=known[keyspace].prefix)
-        elif isinstance(query, ScanRequest):
+        elif isinstance(query, r.RangeRequest):
             start, end = token_range(known[keyspace].prefix, query.start, query.end)
             request.query = replace(query, start=start, end=end)
     except KeyError as name:
@@ -572,15 +563,15 @@ def _span_verb(batch: Batch) -> str:
     return KIND_NAMES[batch.kinds[0]] if len({*batch.kinds}) == 1 else "batch"
 
 
-def _first_traced_shard(map: ShardMap, keyspace: str, request: Batch | ShardRequest) -> str | None:
+def _first_traced_shard(map: ShardMap, keyspace: str, request: Batch | r.ShardRequest) -> str | None:
     shard = None
     if isinstance(request, Batch):
         first = request.traces[0][0]
         keyspace = request.keyspaces[first] if request.keyspaces else keyspace
         shard = map.shard_of(keyspace, request.keys[first])
-    elif isinstance(request, HistoryRequest):
+    elif isinstance(request, r.HistoryRequest):
         shard = map.shard_of(keyspace, request.key)
-    elif isinstance(request, ScanRequest):
+    elif isinstance(request, r.RangeRequest):
         shard = map.shard_at(keyspace, request.start)
     return shard.id if shard else None
 
@@ -622,8 +613,8 @@ def encode_fitting(codec: Codec, result: AnyReply, bytes_max: int) -> bytes | No
 
 def _drop_large_values(results: list[OperationOutcome], codec: Codec) -> bool:
     """Drop the second half of a batch's largest values. Return whether there were any. A get repeats its key too."""
-    valued = {i: r for i, r in enumerate(results) if "code" not in r and ("key" in r or r.get("value") is not None)}
-    sizes = [(len(r.get("key", b"")) + len(r.get("value") or b""), i) for i, r in valued.items()]
+    valued = {i: o for i, o in enumerate(results) if "code" not in o and ("key" in o or o.get("value") is not None)}
+    sizes = [(len(own.get("key", b"")) + len(own.get("value") or b""), i) for i, own in valued.items()]
     if not sizes:
         return False
     hint = "ask for it alone" if codec is Codec.CBOR else "ask for it alone, or in CBOR"

@@ -14,7 +14,7 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import ITEM_BYTES, Version
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.replies import ScanItem, ScanPage
-from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.requests import RefreshedRequest
 from nodes.kv.index import Leaf
 from nodes.kv.table import Table
 
@@ -65,11 +65,10 @@ class ExpiriesAtCuts:
         self._views = {position: view for position, view in newest if view.until_ns > now_ns}
         self.next_ns = min([view.until_ns for view in self._views.values()], default=NEVER_NS)
 
-    def page(self, request: ScanRequest, page_bytes: int) -> ScanPage | BusKVError:
+    def page(self, request: RefreshedRequest, page_bytes: int) -> ScanPage | BusKVError:
         """Return the keys that were refreshed in the request's span, as they were at its end, and some neighbours."""
-        assert request.refreshed is not None
         assert request.end is not None, "a range of tokens has an end"
-        (after, until), start, end = request.refreshed, request.start, request.end
+        (after, until), start, end = request.versions, request.start, request.end
         view = self._views.get(until)
         if view is None:
             return PreconditionFailed("a primary has changed since the cut; take a new one")

@@ -16,7 +16,7 @@ from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
 from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.replies import CountPage, ExportPage, HistoryItem, HistoryPage, ScanItem, ScanPage
-from bus_kv.protocol.requests import HistoryRequest, ScanRequest
+from bus_kv.protocol.requests import ExportRequest, HistoryRequest, ScanRequest
 from nodes.kv.index import Head, Leaf
 from nodes.kv.store import Store
 
@@ -121,13 +121,12 @@ class PageReader:
                 examined += cost
         return {"count": count, "next": None}
 
-    def export(self, request: ScanRequest, respond: Callable[[ExportPage | BusKVError], None]) -> None:
+    def export(self, request: ExportRequest, respond: Callable[[ExportPage | BusKVError], None]) -> None:
         """Reply with a chunk of `Export`, and the version at which the next one begins.
 
         The chunks together have each record with a version in the request's span, unless it is replaced meanwhile.
         """
-        assert request.export
-        store, (after, until) = self._store, request.export
+        store, (after, until) = self._store, request.versions
         if self._exports >= EXPORTS_MAX:
             respond(Overloaded(f"too many backups read group {store.group}"))
             return

@@ -18,7 +18,7 @@ from tests.simulation.simulator.state import Group
 from tests.support.trio import EMPTY, calling
 
 if TYPE_CHECKING:
-    from bus_kv.protocol.requests import ScanRequest
+    from bus_kv.protocol.requests import DeletePrefixRequest
 
 
 class Log:
@@ -67,9 +67,9 @@ class Alone:
         values = self.do(Batch(bytes([b.GET]), [key])).values
         return values[0] if values else None
 
-    def delete_prefix(self, request: ScanRequest) -> Any:
+    def delete_prefix(self, request: DeletePrefixRequest) -> Any:
         pages: list[Any] = []
-        PageReader(self.store, lambda: 0).scan(request, pages.append)
+        PageReader(self.store, lambda: 0).scan(request.scan(request.start, request.end), pages.append)
         return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False)
 
     def commit(self) -> None:

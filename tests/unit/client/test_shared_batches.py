@@ -10,7 +10,7 @@ from bus_kv.errors import MalformedRequest, WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor
-from bus_kv.protocol.requests import CheckedTxn, ScanRequest
+from bus_kv.protocol.requests import CheckedTxn, DeletePrefixRequest
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.protocol.verbs import parse_shard_scan
 from nodes.gateway.pages import Page
@@ -65,7 +65,7 @@ def test_256_transactions_are_sent_in_two_batches(client: Client) -> None:
 def test_a_repeated_delete_prefix_visits_the_group_of_a_deleted_shard() -> None:
     was = a_deleted_range(b"", b"ab")
     map = a_map(a_group("g1"), a_shard("s2", b"ab", group="g2"), was=(was,))
-    assert Page(ScanRequest("default", None, b"a", b"b", erase=("c", 1))).route(map) == "g1"
+    assert Page(DeletePrefixRequest("default", None, b"a", b"b", request_id=("c", 1))).route(map) == "g1"
 
 
 @pytest.mark.parametrize("wrong", [{"count_only": True}, {"start": bytes(5000)}])

@@ -12,7 +12,7 @@ from bus_kv.errors import Overloaded, WrongShard
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
-from bus_kv.protocol.requests import ImportRequest, ScanRequest
+from bus_kv.protocol.requests import ExportRequest, ImportRequest, ScanRequest
 from bus_kv.protocol.shard_map import to_document
 from nodes.gateway.pages import Page
 from nodes.groups.requests import add_prefixes, strip_prefixes
@@ -79,7 +79,7 @@ def test_imports_share_a_message_only_if_they_fit() -> None:
 
 def test_a_group_queues_a_limited_number_of_exports() -> None:
     alone, answers = Alone(), list[Any]()
-    scans, request = PageReader(alone.store, lambda: 0), ScanRequest("default", None, export=((0, 0), (0, 0)))
+    scans, request = PageReader(alone.store, lambda: 0), ExportRequest("default", None, versions=((0, 0), (0, 0)))
     for _ in range(EXPORTS_MAX + 1):
         scans.export(request, answers.append)
     assert [type(answer) for answer in answers] == [Overloaded]

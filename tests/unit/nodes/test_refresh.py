@@ -15,7 +15,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes, joined
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.ranges import ALL_TOKENS
-from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.requests import RefreshedRequest
 from bus_kv.protocol.transactions import PREPARE, Step
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
@@ -161,7 +161,7 @@ def test_a_refresh_reads_no_value_and_survives_an_older_page_of_keys() -> None:
 
 def test_a_cut_keeps_its_ttls_and_names_only_the_leaves_that_were_refreshed(alone: Alone) -> None:
     def read(after: b.Version, until: b.Version) -> dict[bytes, int]:
-        request = ScanRequest("", None, b"", ALL_TOKENS[1], limit=2, refreshed=(after, until))
+        request = RefreshedRequest("", None, b"", ALL_TOKENS[1], limit=2, versions=(after, until))
         found: dict[bytes, int] = {}
         while isinstance(page := alone.store.at_cuts.page(request, 10_000), dict):
             found |= {item["key"]: item["expires_at"] for item in page["items"]}
@@ -203,6 +203,6 @@ def test_after_a_start_a_cut_names_keys_only_if_the_group_has_had_a_refresh(is_r
     on_page(before.disk.answer(query).result)
     started.store.at_cuts.awaited.append(cut := before.log.last)
     started.store.at_cuts.on_applied(started.store.applied)
-    page = started.store.at_cuts.page(ScanRequest("", None, b"", ALL_TOKENS[1], refreshed=(after, cut)), 10_000)
+    page = started.store.at_cuts.page(RefreshedRequest("", None, b"", ALL_TOKENS[1], versions=(after, cut)), 10_000)
     assert isinstance(page, dict)
     assert [item["expires_at"] for item in page["items"]][:1] == [1500] * is_refreshed

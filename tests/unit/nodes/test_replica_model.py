@@ -20,7 +20,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import TOUCH, Batch, BatchReply, Sizes
 from bus_kv.protocol.ranges import HASH_BYTES, NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
-from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.requests import DeletePrefixRequest, ScanRequest
 from bus_kv.protocol.shard_map import Member
 from nodes.groups.requests import add_prefixes, strip_prefixes
 from nodes.kv.request import Request
@@ -668,7 +668,7 @@ def test_two_copies_of_a_delete_prefix_delete_once() -> None:
     machine.flush_overtakes()
     machine.restart()
     machine.wait_for_the_disk()
-    request = ScanRequest("default", None, b"p", b"q", 1000, keys_only=True, erase=("u", 1))
+    request = DeletePrefixRequest("default", None, b"p", b"q", request_id=("u", 1))
     answers: list[Any] = []
     for _ in range(2):
         machine.send(Request.for_query(request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)))

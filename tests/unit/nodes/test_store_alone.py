@@ -10,7 +10,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import INCR, TOUCH, Batch, Sizes
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.requests import DeletePrefixRequest
 from tests.support.store import Alone
 
 
@@ -66,7 +66,7 @@ def test_a_repeated_delete_prefix_deletes_nothing_more(alone: Alone) -> None:
     for key in (b"p1", b"p2", b"q"):
         alone.put(key, b"1")
     alone.commit()
-    request = ScanRequest("default", None, b"p", b"q", 1000, keys_only=True, erase=("c", 8))
+    request = DeletePrefixRequest("default", None, b"p", b"q", request_id=("c", 8))
     assert alone.delete_prefix(request)["deleted"] == 2
     alone.put(b"p3", b"1")
     alone.commit()

@@ -12,7 +12,7 @@ from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges, RangesChange
-from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.requests import DeletePrefixRequest, ScanRequest
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
 from nodes.kv.scan import PageReader
@@ -62,7 +62,7 @@ class Side(Alone):
     def erase(self, ranges: Ranges, handed: int | None = None) -> Any:
         """Send a delete_prefix for the group's keys, always with the same request id."""
         page = self.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
-        request = ScanRequest("default", None, start=WHOLE[0], end=WHOLE[1], erase=("c", 9))
+        request = DeletePrefixRequest("default", None, start=WHOLE[0], end=WHOLE[1], request_id=("c", 9))
         return delete_prefix_result(request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"]))
 
 
