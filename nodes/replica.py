@@ -34,7 +34,7 @@ from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
 from nodes.kv.limits import WriteLimits
 from nodes.kv.ownership import outside
-from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
+from nodes.kv.request import GroupResult, Request, mark_quorum_only, mark_unconfirmed
 from nodes.kv.scan import OnPage, PageReader
 from nodes.kv.shard_sizes import ShardSizes
 from nodes.kv.store import Recovered, Store
@@ -451,7 +451,8 @@ class Replica:
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
         may_be_gained = len(batch) > 1 and bool(self.store.inherited)
 
-        def on_deleted(_: Request, reply: BatchReply | BusKVError) -> None:
+        def on_deleted(_: Request, reply: GroupResult) -> None:
+            assert isinstance(reply, BatchReply | BusKVError)
             request.respond(delete_prefix_result(query, reply, may_be_gained))
 
         deletion = Request(batch, batch.encode(), request.epoch, request.deadline_ns, on_deleted)

@@ -8,7 +8,8 @@ import math
 import secrets
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Self
+from itertools import repeat
+from typing import Any, Self, TypeAlias
 
 from bus_kv.client import queries
 from bus_kv.client.admin import Administration
@@ -27,7 +28,7 @@ from bus_kv.client.contention import KeyLocks
 from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.locks import OpenLocks
 from bus_kv.client.queries import TimeLimit
-from bus_kv.client.session import Session
+from bus_kv.client.session import BulkItem, Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
 from bus_kv.errors import BusKVError, ClientClosed, Forbidden, MalformedRequest, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import SECOND_NS, Knobs
@@ -53,6 +54,20 @@ RESTART_PAUSE_S = 0.01
 """Pause after a session fails, so that repeated failures do not starve the event loop."""
 
 
+class BulkCall:
+    """Operations that share one future."""
+
+    __slots__ = ("future", "handles", "keys", "missing", "outcomes")
+
+    def __init__(self, keys: list[bytes], future: asyncio.Future[list[Any]]) -> None:
+        self.keys, self.future, self.missing = keys, future, len(keys)
+        self.outcomes: list[Any] = [None] * len(keys)
+        self.handles = [*map(BulkItem, repeat(self), range(len(keys)))]
+
+
+CallHandle: TypeAlias = asyncio.Future[Any] | BulkItem[BulkCall]
+
+
 class ClientBase(Administration):
     def __init__(
         self,
@@ -70,7 +85,7 @@ class ClientBase(Administration):
         self._metrics = ClientMetrics(self._clock)
         self._bus = NatsBus(options, self._on_restored)
         self._status = queries.BusStatusClient(self.call, self.timeout_s or knobs.client_timeout_s)
-        self._session: Session
+        self._session: Session[CallHandle]
         self._driver: Driver
         self._loop: asyncio.AbstractEventLoop
         self._task: asyncio.Task[Any] | None = None
@@ -111,15 +126,15 @@ class ClientBase(Administration):
         self._turn_ns = self._clock.now_ns()  # earlier callers of this turn may have taken longer than the limit
         return math.ceil(timeout_s * SECOND_NS)
 
-    def _complete(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+    def _complete(self, handles: Sequence[CallHandle], outcomes: Sequence[Any]) -> None:
         """Complete the futures of these handles. Cancelled callers are skipped."""
         forget = self._waiting.discard
         if self._closed:
             outcomes = [*map(self._for_caller, outcomes)]
         for handle, outcome in zip(handles, outcomes, strict=True):
-            if type(handle) is tuple:
-                chunk, i = handle
-                chunk.outcomes[i] = outcome
+            if isinstance(handle, BulkItem):
+                chunk = handle.call
+                chunk.outcomes[handle.position] = outcome
                 chunk.missing -= 1
                 if chunk.missing:
                     continue
@@ -165,7 +180,12 @@ class ClientBase(Administration):
         return await self._send_call(self._session.administer, verb, fields, timeout_ns=timeout_ns)
 
     async def _send_call(
-        self, send: Callable[..., PendingCall], verb: str, fields: dict[str, Any], *node: str, timeout_ns: int
+        self,
+        send: Callable[..., PendingCall[CallHandle]],
+        verb: str,
+        fields: dict[str, Any],
+        *node: str,
+        timeout_ns: int,
     ) -> dict[str, Any]:
         check_kind("verb", verb, str)
         if not isinstance(fields, dict):

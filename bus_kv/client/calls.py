@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, Generic
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX, Knobs, extra_time_ns
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
-from bus_kv.routing.atomic import Collector
-from bus_kv.routing.pending import Retried
+from bus_kv.routing.pending import Collector, H, Retried, Slot
 
 ADMIN_READING_VERBS = ("backups", "check", "cut", "failovers")
 ADMIN_TIMEOUT_NS = 12 * SECOND_NS
@@ -27,10 +26,10 @@ class NoCoordinator(ShardUnavailable):
 
 
 @dataclass(eq=False)
-class PendingCall(Retried):
+class PendingCall(Retried, Generic[H]):
     verb: str
     fields: Mapping[str, object]
-    handle: Any
+    handle: H | Slot
     began_ns: int
     trace: str = ""
     request_id: str | None = None
@@ -135,7 +134,7 @@ class PendingCall(Retried):
         return fields
 
 
-def _final_result(call: PendingCall, result: dict[str, object]) -> Mapping[str, object]:
+def _final_result(call: PendingCall[H], result: dict[str, object]) -> Mapping[str, object]:
     """Return one result of a batch. A refusal says nothing about an earlier attempt without a reply (C5)."""
     return call.final_error(from_body(result)).to_body() if "code" in result else result
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import accumulate, repeat
+from itertools import accumulate
 from typing import Any, overload
 
 from bus_kv.client import queries
@@ -32,7 +32,7 @@ from bus_kv.client.arguments import (
     check_whole,
     with_bytes,
 )
-from bus_kv.client.base import ClientBase
+from bus_kv.client.base import BulkCall, ClientBase
 from bus_kv.client.handles import (
     HandleBase,
     V,
@@ -463,13 +463,13 @@ class Client(ClientBase):
         if keys:
             b.check_keys(keys)
         limit = TimeLimit(timeout_s, self.timeout_s)
-        in_flight: deque[_Slice] = deque()
+        in_flight: deque[BulkCall] = deque()
         outcomes: list[Any] = []
         try:
             end = 0
             while end < len(keys):
                 start, end = end, end + _slice_length(values[end : end + SLICE_OPERATIONS])
-                chunk, trace = _Slice(keys[start:end], self._new_future()), ""
+                chunk, trace = BulkCall(keys[start:end], self._new_future()), ""
                 if self._tracer is not None:
                     trace = self._start_span(chunk.future, KIND_NAMES[kind], keyspace, len(chunk.keys))
                 timeout_ns = self._timeout_ns(limit.left_s)
@@ -723,7 +723,7 @@ class Client(ClientBase):
         return KeySession(self, ttl_ms, keyspace, lambda _, value: as_bytes(value, "a value"))
 
     async def _write_together(self, batch: b.Batch, keyspace: str) -> list[Receipt | BusKVError]:
-        chunk = _Slice(batch.keys, self._new_future())
+        chunk = BulkCall(batch.keys, self._new_future())
         self._session.submit_together(batch, keyspace, chunk.handles, self._request_turn())
         try:
             return await chunk.future
@@ -772,17 +772,6 @@ def _slice_length(values: Sequence[bytes | None]) -> int:
     """Return how many of the values form a slice. Its time limit starts when it is queued, so its size is bounded."""
     sizes = [*accumulate([len(value) if value else 0 for value in values])]
     return min(bisect_right(sizes, SLICE_BYTES) + 1, len(values))
-
-
-class _Slice:
-    """Operations that share one future. The handle of each is (slice, position)."""
-
-    __slots__ = ("future", "handles", "keys", "missing", "outcomes")
-
-    def __init__(self, keys: list[bytes], future: asyncio.Future[list[Any]]) -> None:
-        self.keys, self.future, self.missing = keys, future, len(keys)
-        self.outcomes: list[Any] = [None] * len(keys)
-        self.handles = [*zip(repeat(self), range(len(keys)), strict=False)]
 
 
 def _in_bulk(error: BusKVError) -> BusKVError:

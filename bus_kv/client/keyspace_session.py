@@ -12,23 +12,23 @@ from bus_kv.errors import BusKVError, Forbidden
 from bus_kv.protocol.codec import decode_cbor
 from bus_kv.protocol.shard_map import Group, ShardMap
 from bus_kv.routing.peers import ANY
-from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.pending import H, PendingBatch
 from bus_kv.routing.router import no_keyspace
 from bus_kv.subjects import in_keyspace
 
 
-class KeyspaceSession(Session):
+class KeyspaceSession(Session[H]):
     # The user may be read-only. So every request that only reads uses a subject that such a user has.
 
     def _verb_subject(self, verb: str, node: str, body: bytes) -> str:
         is_read_only = verb in ("batch", "txn") and _has_only_gets(body)
         return in_keyspace(self._subjects.verb(verb, node), self._keyspace, is_read_only)
 
-    def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
+    def _send_to(self, node: str, batches: list[PendingBatch[H]]) -> None:
         super()._send_to(node, [pending for pending in batches if pending.batch.has_writes])
         super()._send_to(node, [pending for pending in batches if not pending.batch.has_writes])
 
-    def _send_message(self, subject: str, fields: object, batches: list[PendingBatch]) -> None:
+    def _send_message(self, subject: str, fields: object, batches: list[PendingBatch[H]]) -> None:
         subject = in_keyspace(subject, self._keyspace, not batches[0].batch.has_writes)
         super()._send_message(subject, fields, batches)
 
@@ -44,7 +44,7 @@ class KeyspaceSession(Session):
     def _publish(self, subject: str, body: bytes) -> None:
         """Report no suspicion. It would affect all keyspaces, and the members of a group watch each other."""
 
-    def _on_no_group(self, pending: PendingBatch, shards: ShardMap, now_ns: int) -> None:
+    def _on_no_group(self, pending: PendingBatch[H], shards: ShardMap, now_ns: int) -> None:
         if others := [name for name in pending.keyspaces if name != self._keyspace]:
             text = f"this user has only the keyspace {self._keyspace}, not {others[0]!r}"
             self._finish(pending, Forbidden(f"{text}: pass keyspace={self._keyspace!r}"))

@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import repeat
-from typing import Any
+from typing import Any, Generic
+
+from msgspec import Struct
 
 from bus_kv.client import unfinished
 from bus_kv.client.calls import NoCoordinator, PendingCall
@@ -28,9 +30,20 @@ from bus_kv.protocol.replies import BatchResults, OperationOutcome
 from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
 from bus_kv.protocol.shard_map import Group, Keyspace, NodeState, ShardMap, from_public
 from bus_kv.protocol.verbs import parse_request, parse_request_id
-from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
+from bus_kv.routing.atomic import submit_atomic, wire_results
 from bus_kv.routing.peers import SendWindow
-from bus_kv.routing.pending import READS, WRITES, Columns, Deadline, Lane, PendingBatch, split_by_deadline
+from bus_kv.routing.pending import (
+    READS,
+    WRITES,
+    Collector,
+    Columns,
+    Deadline,
+    H,
+    Lane,
+    PendingBatch,
+    Slot,
+    split_by_deadline,
+)
 from bus_kv.routing.router import MAP_LAG_NS, UNREADABLE, Router, too_large
 from bus_kv.subjects import Subjects
 
@@ -40,9 +53,18 @@ OUTSTANDING_MAX = 200_000
 """Operations that may wait in one client. Further ones fail with OVERLOADED."""
 MAP_FRESH_NS = 100 * MILLISECOND_NS
 """A map younger than this is read again only if it is known to be stale."""
+EXPIRED = Slot(Collector(lambda _: None, 1), 0)
+"""Replaces the handle of an operation that is still in flight, once its caller has been told of the timeout."""
 
 
-class Session(Router):
+class BulkItem(Struct, Generic[H], frozen=True):
+    """The handle of one operation of a call for any number of keys."""
+
+    call: H
+    position: int
+
+
+class Session(Router[H]):
     """Owns one client id with its request numbers, the client's shard map, and its calls and unfinished writes.
 
     The caller validates the arguments of `get`, `write` and `submit_many`, and makes the driver take a turn after each
@@ -59,7 +81,7 @@ class Session(Router):
         subjects: Subjects,
         knobs: Knobs,
         max_payload_bytes: int,
-        on_outcomes: Callable[[Sequence[Any], Sequence[Any]], None],
+        on_outcomes: Callable[[Sequence[H], Sequence[Any]], None],
         keyspace: str = "",
     ) -> None:
         """`client` must be unique in the cluster. Only a `KeyspaceSession` has a `keyspace`."""
@@ -79,15 +101,15 @@ class Session(Router):
         self._complete, self._keyspace = on_outcomes, keyspace
         self._effects: list[Effect] = []
         self._number = self._correlation = self._outcomes_in_turn = 0
-        self._calls: dict[int, PendingCall] = {}
+        self._calls: dict[int, PendingCall[H]] = {}
         """Calls in flight, by correlation."""
         self._call_timeouts: Timers[int] = Timers()
-        self._call_retries: Timers[PendingCall] = Timers()
+        self._call_retries: Timers[PendingCall[H]] = Timers()
         self._call_window = SendWindow()
         """One for all calls, because NATS chooses most of their nodes."""
-        self._rerouted: list[tuple[PendingCall, BusKVError]] = []
+        self._rerouted: list[tuple[PendingCall[H], BusKVError]] = []
         """Atomic calls that failed at their group with a retriable error. They go to a gateway next."""
-        self._expiries: Timers[PendingBatch] = Timers()
+        self._expiries: Timers[PendingBatch[H]] = Timers()
         """Batches in flight with an operation whose deadline comes before the end of the attempt."""
         self.is_stalled = False
         self._unfinished = Unfinished()
@@ -105,7 +127,7 @@ class Session(Router):
     def get(
         self,
         key: bytes,
-        handle: Any,
+        handle: H,
         now_ns: int,
         keyspace: str = "default",
         consistency: str | None = None,
@@ -132,7 +154,7 @@ class Session(Router):
         kind: int,
         key: bytes,
         value: bytes | None,
-        handle: Any,
+        handle: H,
         now_ns: int,
         keyspace: str = "default",
         consistency: str | None = None,
@@ -175,8 +197,7 @@ class Session(Router):
         self.send(now_ns)
         while writes := self._unfinished.take_due():
             on_result = self._unfinished.on_abort_result
-            handles = [(Collector(partial(on_result, write), 1), 0) for write in writes]
-            self._resolve(writes, handles, now_ns)
+            self._resolve(writes, [Slot(Collector(partial(on_result, write), 1), 0) for write in writes], now_ns)
             self.send(now_ns)
         effects, self._effects = self._effects, []
         return Ready(effects)
@@ -207,7 +228,7 @@ class Session(Router):
         else:
             self.on_response(event.correlation, event.body, now_ns)
 
-    def _results(self, pending: PendingBatch, reply: BatchReply) -> list[Any]:
+    def _results(self, pending: PendingBatch[H], reply: BatchReply) -> list[Any]:
         """Build an Entry for each get, or a Receipt for each write."""
         batch, versions = pending.batch, reply.versions()
         if pending.is_one_request:
@@ -229,10 +250,10 @@ class Session(Router):
         read = None if reply.read is None else ReadState(*reply.read)
         return [*map(Entry, batch.keys, values, versions, expires_at, repeat(read))]
 
-    def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
+    def _on_outcome(self, pending: PendingBatch[H], failure: BusKVError | None) -> None:
         if pending.is_one_request:  # accounted for by its call
             return
-        if self._has_own_deadlines and None in pending.handles:
+        if self._has_own_deadlines and EXPIRED in pending.handles:
             if awaited := _awaited(pending):
                 self._on_outcome(pending.select(awaited), failure)
             return
@@ -243,31 +264,32 @@ class Session(Router):
             began_ns = self._began_ns(pending, 0)
             self.measure(KIND_NAMES[batch.kinds[0]], pending.keyspace, began_ns, failure)
 
-    def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
-        if not (self._has_own_deadlines and None in pending.handles):
+    def _report(self, pending: PendingBatch[H], outcomes: Sequence[Any]) -> None:
+        if not (self._has_own_deadlines and EXPIRED in pending.handles):
             self._deliver(pending.handles, outcomes)
         elif awaited := _awaited(pending):
             self._deliver([pending.handles[i] for i in awaited], [outcomes[i] for i in awaited])
 
-    def _due(self, lane: Lane, now_ns: int) -> int:
+    def _due(self, lane: Lane[H], now_ns: int) -> int:
         return 0 if self.is_stalled else lane.due(now_ns, self._knobs)
 
-    def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        if handles and type(handles[0]) is tuple and type(handles[0][0]) is Collector:
-            for (collector, position), outcome in zip(handles, outcomes, strict=True):
-                collector.set_result(position, outcome)
+    def _deliver(self, handles: Sequence[H | Slot], outcomes: Sequence[Any]) -> None:
+        if handles and isinstance(handles[0], Slot):
+            for slot, outcome in zip(handles, outcomes, strict=True):
+                assert isinstance(slot, Slot)
+                slot.fill(outcome)
             return
         self._outcomes_in_turn += len(handles)
         if self._unfinished.cancelled:
             self._unfinished.on_outcome(handles)
-        self._complete(handles, outcomes)
+        self._complete(handles, outcomes)  # type: ignore[arg-type]  # the first is no slot, so none is
 
     def submit_many(
         self,
         kind: int,
         keys: list[bytes],
         values: Sequence[bytes | None],
-        handles: list[Any],
+        handles: Sequence[H],
         now_ns: int,
         keyspace: str,
         level: str | None,
@@ -296,13 +318,13 @@ class Session(Router):
                 condition = versions[key] if versions else b.LEFT_OUT
                 self.write(kind, key, value, handle, now_ns, keyspace, level, condition, ttl_ms, trace, timeout_ns)
 
-    def submit_together(self, batch: b.Batch, keyspace: str, handles: list[Any], now_ns: int) -> None:
+    def submit_together(self, batch: b.Batch, keyspace: str, handles: Sequence[H], now_ns: int) -> None:
         """Send writes as one batch per group. A lane might divide them, and they would get different log times."""
         batch.client, batch.numbers = self._next_request_ids(len(batch))
         self.submit(PendingBatch(keyspace, handles, [now_ns + self.timeout_ns] * len(batch), batch), now_ns)
 
-    def _is_bulk(self, handle: Any) -> bool:
-        return type(handle) is tuple and type(handle[0]) is not Collector
+    def _is_bulk(self, handle: H | Slot) -> bool:
+        return isinstance(handle, BulkItem)
 
     @property
     def is_full(self) -> bool:
@@ -332,25 +354,25 @@ class Session(Router):
         for call in self._call_retries.pop_due(now_ns):
             self._send_call(call, now_ns)
 
-    def _began_ns(self, pending: PendingBatch, position: int) -> int:
+    def _began_ns(self, pending: PendingBatch[H], position: int) -> int:
         deadline = pending.deadlines_ns[position]
         return deadline.began_ns if type(deadline) is Deadline else deadline - pending.extra_time_ns - self.timeout_ns
 
-    def _begin_attempt(self, pending: PendingBatch, group: Group, node: str, now_ns: int) -> None:
+    def _begin_attempt(self, pending: PendingBatch[H], group: Group, node: str, now_ns: int) -> None:
         super()._begin_attempt(pending, group, node, now_ns)
         if self._has_own_deadlines and (first_ns := min(pending.deadlines_ns)) < pending.give_up_ns:
             self._expiries.start(pending.id, first_ns, pending)
 
-    def _end_attempt(self, pending: PendingBatch, now_ns: int) -> None:
+    def _end_attempt(self, pending: PendingBatch[H], now_ns: int) -> None:
         if self._has_own_deadlines:
             self._expiries.stop(pending.id)
         super()._end_attempt(pending, now_ns)
 
-    def _on_expiry(self, pending: PendingBatch, now_ns: int) -> None:
-        """Report the operations in flight whose deadline has passed. The attempt goes on, with None for them."""
+    def _on_expiry(self, pending: PendingBatch[H], now_ns: int) -> None:
+        """Report the operations in flight whose deadline has passed. The attempt goes on."""
         positions, others = split_by_deadline(pending.deadlines_ns, now_ns)
         expired = pending.select(positions)
-        pending.handles = [None if pending.deadlines_ns[i] <= now_ns else h for i, h in enumerate(pending.handles)]
+        pending.handles = [EXPIRED if pending.deadlines_ns[i] <= now_ns else h for i, h in enumerate(pending.handles)]
         if others:
             self._expiries.start(pending.id, min([pending.deadlines_ns[i] for i in others]), pending)
         expired.note_no_reply()
@@ -375,7 +397,7 @@ class Session(Router):
     def _unavailable(self, id: str, reason: str = "") -> BusKVError:
         return super()._unavailable(id, STALLED if self.is_stalled else reason)
 
-    def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
+    def _before_send(self, pending: PendingBatch[H], now_ns: int) -> PendingBatch[H] | None:
         if (self._has_own_deadlines or self.is_stalled) and min(pending.deadlines_ns) <= now_ns:
             expired, others = split_by_deadline(pending.deadlines_ns, now_ns)
             self._finish(pending.select(expired), self._unavailable("", "the time limit has passed; send it again"))
@@ -432,7 +454,7 @@ class Session(Router):
         if is_stale or from_store or now_ns - self._map_received_ns >= MAP_FRESH_NS:
             self.fetch_map(now_ns)
 
-    def _is_map_newer_than(self, pending: PendingBatch) -> bool:
+    def _is_map_newer_than(self, pending: PendingBatch[H]) -> bool:
         return self._store_read_ns >= self._began_ns(pending, -1)
 
     def _on_map_reply(self, body: bytes | None, now_ns: int) -> None:
@@ -488,12 +510,12 @@ class Session(Router):
         self,
         verb: str,
         fields: dict[str, Any],
-        handle: Any,
+        handle: H,
         now_ns: int,
         trace: str = "",
         node: str = "",
         timeout_ns: int = 0,
-    ) -> PendingCall:
+    ) -> PendingCall[H]:
         """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
         call = PendingCall(verb, fields, handle, now_ns, trace, fields.get("request_id"), node, timeout_ns)
         if "request_id" not in fields and call.is_write:
@@ -508,14 +530,14 @@ class Session(Router):
         return call
 
     def administer(
-        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "", timeout_ns: int = 0
-    ) -> PendingCall:
+        self, verb: str, fields: dict[str, Any], handle: H, now_ns: int, trace: str = "", timeout_ns: int = 0
+    ) -> PendingCall[H]:
         """Send a verb to the active coordinator. A change is not retried, because it could be executed twice."""
         call = PendingCall(verb, fields, handle, now_ns, trace, timeout_ns=timeout_ns, to_coordinator=True)
         self._begin_call(call, now_ns)
         return call
 
-    def _send_to_group(self, call: PendingCall, now_ns: int) -> Collector | None:
+    def _send_to_group(self, call: PendingCall[H], now_ns: int) -> Collector | None:
         """Send an atomic call directly to the group that owns all its keys. Return None if it needs a gateway."""
         if self.map is None or self.outstanding >= self._outstanding_max:
             return None
@@ -534,7 +556,7 @@ class Session(Router):
             request.batch.traces = [(0, len(request.batch), call.trace)]
         return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns, call.timeout_ns)
 
-    def _on_group_result(self, call: PendingCall, result: BatchResults | BusKVError) -> None:
+    def _on_group_result(self, call: PendingCall[H], result: BatchResults | BusKVError) -> None:
         call.collector = None  # it refers to the call, and only the garbage collector frees a cycle
         self.outstanding += 1  # until now, only its operations were counted
         if isinstance(result, BusKVError) and result.retriable:
@@ -542,7 +564,7 @@ class Session(Router):
         else:
             self._finish_call(call, result)
 
-    def _begin_call(self, call: PendingCall, now_ns: int) -> None:
+    def _begin_call(self, call: PendingCall[H], now_ns: int) -> None:
         call.prepare(self._knobs)
         if self.outstanding >= self._outstanding_max:
             self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
@@ -550,7 +572,7 @@ class Session(Router):
         self.outstanding += 1
         self._send_call(call, now_ns)
 
-    def _send_call(self, call: PendingCall, now_ns: int) -> None:
+    def _send_call(self, call: PendingCall[H], now_ns: int) -> None:
         self._call_window.waiting.pop(call, None)
         if call.is_cancelled:
             self._retry_call(call, _cancelled(), now_ns)
@@ -592,7 +614,7 @@ class Session(Router):
         self._calls[correlation] = call
         self._call_timeouts.start(correlation, min(now_ns + call.next_timeout_ns, call.end_ns))
 
-    def _wait_for_window(self, call: PendingCall, now_ns: int) -> None:
+    def _wait_for_window(self, call: PendingCall[H], now_ns: int) -> None:
         """Schedule a retry at the call's deadline, which the window brings forward."""
         id = self._next_id()
 
@@ -639,7 +661,7 @@ class Session(Router):
             reason = "no active coordinator replied in time; the change may still take effect"
             self._finish_call(call, OutcomeUnknown(f"{reason}: see `bus-kv status`"))
 
-    def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> PendingCall:
+    def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> PendingCall[H]:
         self._call_timeouts.stop(correlation)
         call = self._calls.pop(correlation)
         self._release(self._call_window, len(call.body) if call.is_write else 0)
@@ -651,7 +673,7 @@ class Session(Router):
             peer.avoid(now_ns)
         return call
 
-    def _retry_call(self, call: PendingCall, failure: BusKVError, now_ns: int) -> None:
+    def _retry_call(self, call: PendingCall[H], failure: BusKVError, now_ns: int) -> None:
         """Schedule a retry if the failure and the deadline allow one. Otherwise fail the call."""
         call.note_failure(failure)
         call.next_slice = ""
@@ -662,7 +684,7 @@ class Session(Router):
         else:
             self._finish_call(call, call.final_error(failure))
 
-    def _finish_call(self, call: PendingCall, outcome: Any) -> None:
+    def _finish_call(self, call: PendingCall[H], outcome: Any) -> None:
         if unfinished.is_unknown(outcome):
             self._note_unknown(call)
         self.outstanding -= 1
@@ -670,11 +692,11 @@ class Session(Router):
 
     # ---- unfinished writes, for which later writes of their keys wait (C11); see unfinished.py ----
 
-    def cancel_write(self, handle: Any, keyspace: str, key: bytes) -> None:
+    def cancel_write(self, handle: H, keyspace: str, key: bytes) -> None:
         """Stop retrying a write whose caller was cancelled. Later writes of the key wait until it is resolved."""
         self._unfinished.cancel(handle, (keyspace, key))
 
-    def cancel_call(self, call: PendingCall) -> None:
+    def cancel_call(self, call: PendingCall[H]) -> None:
         """Stop retrying a call whose caller was cancelled. Later writes of its keys wait until it is resolved."""
         call.is_cancelled = True
         if call.collector is not None:
@@ -687,14 +709,14 @@ class Session(Router):
             id = parse_request_id(request_id)
             self._unfinished.add(unfinished.write_of_transaction(id, keys, self._keyspaces))
 
-    def _note_unknown(self, call: PendingCall) -> None:
+    def _note_unknown(self, call: PendingCall[H]) -> None:
         if call.is_write and not call.only_node:  # pieces use `leave_transaction`
             self._unfinished.add(self._writes_of(call))
 
-    def _writes_of(self, call: PendingCall) -> dict[WriteId, list[KeyRef]]:
+    def _writes_of(self, call: PendingCall[H]) -> dict[WriteId, list[KeyRef]]:
         return unfinished.writes_of_call(call.verb, call.body, self.sizes, self._keyspaces)
 
-    def _keep_order(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
+    def _keep_order(self, pending: PendingBatch[H], now_ns: int) -> PendingBatch[H] | None:
         """Drop cancelled writes, and postpone writes of keys that have an unfinished one."""
         if pending.is_read or not (self._unfinished.keys or pending.is_one_request):
             return pending
@@ -718,7 +740,7 @@ class Session(Router):
         self._retry_later(pending.select(blocked), _blocked(), now_ns)
         return _without(pending, blocked)
 
-    def _resolve(self, writes: Sequence[WriteId], handles: Sequence[Any], now_ns: int) -> None:
+    def _resolve(self, writes: Sequence[WriteId], handles: Sequence[H | Slot], now_ns: int) -> None:
         """Send an ABORT for each write. Repeat a delete_prefix instead."""
         deadline_ns = now_ns + self.timeout_ns
         for aborts in unfinished.abort_batches(writes, handles, deadline_ns, self.sizes):
@@ -756,7 +778,7 @@ class Session(Router):
             self.outstanding -= len(waiting)
             self._deliver(waiting.handles, [failure] * len(waiting))
 
-    def resolve_writes(self, handle: Any, now_ns: int) -> bool:
+    def resolve_writes(self, handle: H, now_ns: int) -> bool:
         """Resolve all unfinished writes; return False if there are none. `handle` receives True if all succeed.
 
         Writes with a caller-supplied request_id are skipped, because the caller may repeat them later.
@@ -768,10 +790,10 @@ class Session(Router):
             self._unfinished.remove(done)
             self._complete((handle,), (len(done) == len(writes),))
 
-        self._resolve(writes, Collector(on_results, len(writes)).handles(), now_ns)
+        self._resolve(writes, Collector(on_results, len(writes)).slots(), now_ns)
         return bool(writes)
 
-    def successor(self, client: str) -> Session:
+    def successor(self, client: str) -> Session[H]:
         """Return a new session for the same inbox. It continues the correlation numbers, so old replies are ignored."""
         payload = self.sizes.max_payload
         session = type(self)(client, self._subjects, self._knobs, payload, self._complete, self._keyspace)
@@ -783,11 +805,11 @@ class Session(Router):
         return session
 
 
-def _awaited(pending: PendingBatch) -> list[int]:
-    return [i for i, handle in enumerate(pending.handles) if handle is not None]
+def _awaited(pending: PendingBatch[H]) -> list[int]:
+    return [i for i, handle in enumerate(pending.handles) if handle is not EXPIRED]
 
 
-def _without(pending: PendingBatch, positions: Sequence[int]) -> PendingBatch | None:
+def _without(pending: PendingBatch[H], positions: Sequence[int]) -> PendingBatch[H] | None:
     rest = sorted({*range(len(pending.handles))} - {*positions})
     return pending.select(rest) if rest else None
 

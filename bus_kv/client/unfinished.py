@@ -22,8 +22,7 @@ from bus_kv.protocol.requests import DataRequest, DeletePrefixRequest, RequestId
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.protocol.transactions import deciding_key_of
 from bus_kv.protocol.verbs import parse_request
-from bus_kv.routing.atomic import Collector
-from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.pending import H, PendingBatch, Slot
 
 KeyRef: TypeAlias = tuple[str, bytes | None]
 """A keyspace and a key. None stands for every key of the keyspace."""
@@ -45,7 +44,7 @@ class WriteId(NamedTuple):
     """The request, if it is a delete_prefix. Its keys are unknown, so it is repeated instead of aborted."""
 
 
-def writes_of_batch(pending: PendingBatch) -> dict[WriteId, list[KeyRef]]:
+def writes_of_batch(pending: PendingBatch[H]) -> dict[WriteId, list[KeyRef]]:
     batch = pending.batch
     return {
         WriteId(batch.client, keyspace, *batch.identity(i), key): [(keyspace, key)]
@@ -96,7 +95,7 @@ class Unfinished:
     def __init__(self) -> None:
         self.keys: dict[str, dict[bytes | None, _Key]] = {}
         """Blocked keys, by keyspace."""
-        self.cancelled: dict[int, tuple[Any, KeyRef]] = {}
+        self.cancelled: dict[int, tuple[object, KeyRef]] = {}
         """id(handle) -> handle and key of each cancelled write that has no outcome yet."""
         self.writes: dict[WriteId, list[KeyRef]] = {}
         """Writes whose outcome is unknown, with their keys, oldest first."""
@@ -104,16 +103,14 @@ class Unfinished:
         """Writes to resolve at the end of this turn."""
         self._resolving: set[WriteId] = set()
 
-    def cancel(self, handle: Any, ref: KeyRef) -> None:
+    def cancel(self, handle: object, ref: KeyRef) -> None:
         self.cancelled[id(handle)] = handle, ref
         self._ensure(ref).in_flight += 1
 
-    def is_cancelled(self, handle: Any) -> bool:
-        if type(handle) is tuple and type(handle[0]) is Collector:
-            return handle[0].is_cancelled
-        return id(handle) in self.cancelled
+    def is_cancelled(self, handle: object) -> bool:
+        return handle.collector.is_cancelled if isinstance(handle, Slot) else id(handle) in self.cancelled
 
-    def on_outcome(self, handles: Iterable[Any]) -> None:
+    def on_outcome(self, handles: Iterable[object]) -> None:
         """Forget the cancelled writes among these. Those with an unknown outcome have been passed to `add`."""
         for handle in handles:
             if id(handle) in self.cancelled:
@@ -187,8 +184,8 @@ class Unfinished:
 
 
 def abort_batches(
-    writes: Iterable[WriteId], handles: Iterable[Any], deadline_ns: int, sizes: Sizes
-) -> list[PendingBatch]:
+    writes: Iterable[WriteId], handles: Iterable[H | Slot], deadline_ns: int, sizes: Sizes
+) -> list[PendingBatch[H]]:
     """Return the ABORTs for all writes except delete_prefix."""
     batches = []
     pairs = [pair for pair in zip(writes, handles, strict=True) if not pair[0].body]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from itertools import repeat
 from typing import TypeAlias
 
 from bus_kv import knobs
@@ -19,38 +18,17 @@ from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch, BatchR
 from bus_kv.protocol.replies import BatchResults, OperationOutcome, result_of
 from bus_kv.protocol.requests import DataRequest, RequestId
 from bus_kv.protocol.transactions import deciding_key_of, fingerprint, written
-from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.pending import Collector, H, OnResults, PendingBatch
 from bus_kv.routing.router import Router
 
 OnDone: TypeAlias = Callable[[BatchResults | BusKVError], None]
-OnResults: TypeAlias = Callable[[list[OperationOutcome]], None]
 
 FIRST_INDEX = 2
 """Index of the client's first operation in an atomic batch. Lower indexes are reserved for the decision."""
 
 
-class Collector:
-    """Gathers the results of one request. The handle of each operation is (collector, position)."""
-
-    __slots__ = ("is_cancelled", "missing", "on_done", "results")
-
-    def __init__(self, on_done: OnResults, missing: int) -> None:
-        self.on_done, self.missing = on_done, missing
-        self.results: list[OperationOutcome] = [{}] * missing
-        self.is_cancelled = False
-
-    def handles(self) -> list[tuple[Collector, int]]:
-        return [*zip(repeat(self), range(self.missing))]
-
-    def set_result(self, position: int, outcome: OperationOutcome | BusKVError) -> None:
-        self.results[position] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
-        self.missing -= 1
-        if not self.missing:
-            self.on_done(self.results)
-
-
 def submit_atomic(
-    router: Router, request: DataRequest, id: RequestId, on_done: OnDone, now_ns: int, timeout_ns: int = 0
+    router: Router[H], request: DataRequest, id: RequestId, on_done: OnDone, now_ns: int, timeout_ns: int = 0
 ) -> Collector | None:
     """Send an atomic request to the group that owns its keys. `on_done` receives the reply or the error.
 
@@ -83,7 +61,7 @@ def submit_atomic(
     if is_served and b.may_share(batch.kinds) and not knobs.extra_time_ns(count, data_bytes):
         collector = Collector(on_results, count)
         deadline_ns = router.deadline(now_ns, timeout_ns)
-        if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.handles(), deadline_ns):
+        if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.slots(), deadline_ns):
             return collector
     return execute(router, request.keyspace, batch, on_results, now_ns, timeout_ns=timeout_ns)
 
@@ -105,7 +83,7 @@ def _with_decision(request: DataRequest, keyspace: str, deciding_key: bytes) -> 
 
 
 def execute(
-    router: Router,
+    router: Router[H],
     keyspace: str,
     batch: Batch,
     on_done: OnResults,
@@ -120,7 +98,7 @@ def execute(
     """
     collector, own_ns = Collector(on_done, len(batch)), batch.extra_time_ns
     deadlines_ns = [router.deadline(now_ns, timeout_ns, max(own_ns, extra_time_ns))] * len(batch)
-    pending = PendingBatch(keyspace, collector.handles(), deadlines_ns, batch, only_group=group)
+    pending: PendingBatch[H] = PendingBatch(keyspace, collector.slots(), deadlines_ns, batch, only_group=group)
     pending.at_one = batch.consistency == "one" and pending.is_read
     pending.is_one_request, pending.extra_time_ns = True, own_ns
     router.submit(pending, now_ns)
@@ -157,7 +135,7 @@ def failure_of(results: list[OperationOutcome], offset: int) -> BusKVError | Non
     return from_body(results[position if position < len(results) else 0])
 
 
-def wire_results(pending: PendingBatch, reply: BatchReply) -> list[OperationOutcome | BusKVError]:
+def wire_results(pending: PendingBatch[H], reply: BatchReply) -> list[OperationOutcome | BusKVError]:
     """Return the result of each operation in wire format."""
     batch = pending.batch
     results: list[OperationOutcome | BusKVError] = [

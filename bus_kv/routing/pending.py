@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, repeat
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec import Struct
 
@@ -15,7 +15,7 @@ from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, OPS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Traces, Version, select_sparse, select_traces
-from bus_kv.protocol.replies import GroupReply
+from bus_kv.protocol.replies import GroupReply, OperationOutcome
 from bus_kv.protocol.shard_map import ShardMap, ShardState
 
 LATE_NS_MIN = 5 * MILLISECOND_NS
@@ -23,6 +23,38 @@ LATE_NS_MIN = 5 * MILLISECOND_NS
 BACKOFF_NS = 30 * MILLISECOND_NS
 SHORT_BACKOFF_NS = 4 * MILLISECOND_NS
 """About as long as a transaction holds a key. A handoff takes a few times as long."""
+
+H = TypeVar("H")
+"""A handle: what the owner of a router needs to pass the outcome of one operation to its caller."""
+OnResults: TypeAlias = Callable[[list[OperationOutcome]], None]
+
+
+class Collector:
+    """Gathers the results of a request with several operations."""
+
+    __slots__ = ("is_cancelled", "missing", "on_done", "results")
+
+    def __init__(self, on_done: OnResults, missing: int) -> None:
+        self.on_done, self.missing = on_done, missing
+        self.results: list[OperationOutcome] = [{}] * missing
+        self.is_cancelled = False
+
+    def slots(self) -> list[Slot]:
+        return [*map(Slot, repeat(self), range(self.missing))]
+
+
+class Slot(Struct, eq=False):
+    """The handle of an operation whose outcome goes to a collector. Every router accepts it beside its own handles."""
+
+    collector: Collector
+    position: int
+
+    def fill(self, outcome: OperationOutcome | BusKVError) -> None:
+        collector = self.collector
+        collector.results[self.position] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
+        collector.missing -= 1
+        if not collector.missing:
+            collector.on_done(collector.results)
 
 
 class Deadline(int):
@@ -39,11 +71,11 @@ def split_by_deadline(deadlines_ns: Sequence[int], now_ns: int) -> tuple[list[in
     )
 
 
-class Columns(Struct):
+class Columns(Struct, Generic[H]):
     """Operations as parallel arrays, which avoids an object per operation. Rare attributes are sparse."""
 
     keys: list[bytes] = []
-    handles: list[Any] = []
+    handles: list[H | Slot] = []
     deadlines_ns: list[int] = []
     kinds: bytearray = bytearray()
     values: list[bytes | None] = []
@@ -67,7 +99,7 @@ class Columns(Struct):
         kind: int,
         keys: list[bytes],
         values: Sequence[bytes | None],
-        handles: list[Any],
+        handles: Sequence[H],
         keyspace: str,
         deadline_ns: int,
         trace: str,
@@ -82,7 +114,7 @@ class Columns(Struct):
         self.handles += handles
         self.deadlines_ns += [deadline_ns] * len(keys)
 
-    def add(self, other: Columns) -> None:
+    def add(self, other: Columns[H]) -> None:
         """Append operations of the same kind of lane."""
         at = len(self.keys)
         if other.conditions:
@@ -100,7 +132,7 @@ class Columns(Struct):
         self.numbers += other.numbers
         self.clients += other.clients
 
-    def add_transaction(self, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int) -> bool:
+    def add_transaction(self, keyspace: str, batch: Batch, handles: list[Slot], deadline_ns: int) -> bool:
         """Append a transaction. Return False if the batch would not have one client and ascending numbers."""
         at, count = len(self.keys), len(batch.keys)
         if at and (batch.client != self.client or batch.numbers[0] <= self.numbers[-1]):
@@ -137,7 +169,7 @@ class Columns(Struct):
             return bisect_left(self.numbers, cut) or bisect_right(self.numbers, cut)
         return count
 
-    def slice(self, start: int, end: int) -> Columns:
+    def slice(self, start: int, end: int) -> Columns[H]:
         return Columns(
             self.keys[start:end],
             self.handles[start:end],
@@ -154,7 +186,7 @@ class Columns(Struct):
             self.clients[start:end],
         )
 
-    def select(self, positions: list[int]) -> Columns:
+    def select(self, positions: list[int]) -> Columns[H]:
         """Return the operations at these ascending positions. They must not divide a transaction."""
 
         def of(column: Any) -> Any:
@@ -221,12 +253,12 @@ class Route(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Lane:
+class Lane(Generic[H]):
     """A queue of operations that can share a batch. They may belong to different shards and keyspaces."""
 
     id: int
     route: Route
-    waiting: Columns = field(default_factory=Columns)
+    waiting: Columns[H] = field(default_factory=Columns)
     in_flight: int = 0
     """Number of batches from this lane that await a reply."""
     on_time: dict[int, int] = field(default_factory=dict)
@@ -265,7 +297,7 @@ class Lane:
         half = (count + 1) // 2
         return half if half >= fill else count
 
-    def take(self, count: int) -> PendingBatch:
+    def take(self, count: int) -> PendingBatch[H]:
         """Remove the first `count` operations and return them as a batch."""
         if count == len(self.waiting.keys):
             taken, self.waiting = self.waiting, Columns()
@@ -273,7 +305,7 @@ class Lane:
             taken, self.waiting = self.waiting.slice(0, count), self.waiting.slice(count, len(self.waiting))
         return self._pending(taken)
 
-    def take_expired(self, now_ns: int) -> PendingBatch:
+    def take_expired(self, now_ns: int) -> PendingBatch[H]:
         """Remove the operations whose deadline has passed, and return them as a batch. There must be one."""
         deadlines_ns = self.waiting.deadlines_ns
         count = next((i for i, ns in enumerate(deadlines_ns) if ns > now_ns), len(deadlines_ns))
@@ -282,14 +314,14 @@ class Lane:
         taken, self.waiting = map(self.waiting.select, split_by_deadline(deadlines_ns, now_ns))
         return self._pending(taken)
 
-    def _pending(self, taken: Columns) -> PendingBatch:
+    def _pending(self, taken: Columns[H]) -> PendingBatch[H]:
         batch = taken.batch(self.route.level or "")
         pending = PendingBatch(taken.keyspaces[0], taken.handles, taken.deadlines_ns, batch)
         pending.is_one_request = batch.atomic
         pending.at_one = pending.to_any_replica = self.at_one
         return pending
 
-    def on_sent(self, pending: PendingBatch, now_ns: int, late_ns_max: int) -> None:
+    def on_sent(self, pending: PendingBatch[H], now_ns: int, late_ns_max: int) -> None:
         if now_ns >= self.late_ns:
             self.on_time.clear()
         self.in_flight += 1
@@ -363,13 +395,13 @@ class GroupQuery(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class PendingBatch(Retried):
+class PendingBatch(Retried, Generic[H]):
     """A batch or a query, with the state that the router needs to retry it and to report its outcome."""
 
     keyspace: str
     """Keyspace of all operations, unless `batch.keyspaces` is set."""
-    handles: Sequence[Any]
-    """The caller's handle for each operation, or one for the query."""
+    handles: Sequence[H | Slot]
+    """The caller's handle for each operation, or one for the query. Slots share no batch with other handles."""
     deadlines_ns: Sequence[int]
     """Deadline for each handle."""
     batch: Batch = field(default_factory=lambda: Batch(b"", []))
@@ -394,7 +426,7 @@ class PendingBatch(Retried):
     id: int = 0
     """Timer key, new for each attempt and each pause. 0 once the batch is finished or split."""
     is_sent: bool = False
-    lane: Lane | None = None
+    lane: Lane[H] | None = None
     """The source lane, while the first attempt is in flight."""
     to_any_replica: bool = False
     """Whether this attempt goes to any replica instead of the primary."""
@@ -477,7 +509,7 @@ class PendingBatch(Retried):
         ids = map(self.batch.request_id, range(len(self.batch)))
         return [from_body({**error.to_body(), "request_id": id}) for id in ids]
 
-    def select(self, positions: Sequence[int]) -> PendingBatch:
+    def select(self, positions: Sequence[int]) -> PendingBatch[H]:
         """Return a batch of the operations at `positions`. They keep their request numbers (C1)."""
         assert self.query is None, "a query cannot be split"
         return PendingBatch(
@@ -494,7 +526,7 @@ class PendingBatch(Retried):
             extra_time_ns=self.extra_time_ns,
         )
 
-    def halves(self) -> list[PendingBatch]:
+    def halves(self) -> list[PendingBatch[H]]:
         """Return two batches with these operations, or none if they cannot be divided."""
         batch, count = self.batch, len(self.batch)
         if count < 2 or (batch.atomic and not batch.is_multi_txn):
@@ -505,7 +537,7 @@ class PendingBatch(Retried):
             half.to_any_replica = self.to_any_replica
         return halves
 
-    def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch]]:
+    def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch[H]]]:
         """Fill in the default level and return (group, piece) pairs. The group is None if no single one owns a piece.
 
         Operations that are likely to be refused get their own piece, so that they delay nothing else. These are each

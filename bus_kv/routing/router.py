@@ -14,7 +14,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Generic, TypeAlias
 from weakref import WeakValueDictionary
 
 from bus_kv.core.timers import NEVER_NS, Timers
@@ -39,7 +39,7 @@ from bus_kv.protocol.quorum import below_min_quorum, members_up, min_quorums
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
 from bus_kv.routing.peers import ANY, Peers, SendWindow
-from bus_kv.routing.pending import TRANSACTIONS, WRITES, Deadline, Lane, PendingBatch, Route, split_by_deadline
+from bus_kv.routing.pending import TRANSACTIONS, WRITES, Deadline, H, Lane, PendingBatch, Route, Slot, split_by_deadline
 from bus_kv.subjects import REFRESHES, Subjects
 
 Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
@@ -59,7 +59,7 @@ MESSAGE_BATCHES_MAX = 32
 ABANDONED_MESSAGES_MAX = 1024
 
 
-class Router:
+class Router(Generic[H]):
     """Owns each accepted operation until it has an outcome. It does no I/O and reads no clock.
 
     The owner calls `send` at the end of each turn, and `on_response`, `on_deadline` and `on_map` for these events.
@@ -81,18 +81,18 @@ class Router:
         self.peers = Peers(WINDOW_BYTES // 2 if is_gateway else WINDOW_BYTES)
         self.outstanding = 0
         """Number of operations, queries and calls without an outcome."""
-        self.dirty: dict[Lane | SendWindow, None] = {}
+        self.dirty: dict[Lane[H] | SendWindow, None] = {}
         """Lanes and windows to check at the end of this turn."""
-        self._lanes: dict[Route, Lane] = {}
-        self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, Lane]] = {}
+        self._lanes: dict[Route, Lane[H]] = {}
+        self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, Lane[H]]] = {}
         """(kind, keyspace, level) -> start, end and lane of the stretch used last. Saves a search of the map."""
-        self.outbox: dict[str, list[PendingBatch]] = {}
+        self.outbox: dict[str, list[PendingBatch[H]]] = {}
         """Node, its address for refreshes, or ANY -> batches to send at the end of this turn."""
-        self._messages: dict[int, dict[int, PendingBatch]] = {}
+        self._messages: dict[int, dict[int, PendingBatch[H]]] = {}
         """Correlation -> batches in flight, by their position in the message."""
-        self._abandoned: dict[int, tuple[str, WeakValueDictionary[int, PendingBatch]]] = {}
+        self._abandoned: dict[int, tuple[str, WeakValueDictionary[int, PendingBatch[H]]]] = {}
         """Correlation -> node and batches of a message that timed out. A late reply can still complete them."""
-        self.timers: Timers[Lane | PendingBatch | int] = Timers()
+        self.timers: Timers[Lane[H] | PendingBatch[H] | int] = Timers()
         """A number stands for a message in `_unanswered`."""
         self._unanswered: dict[int, tuple[SendWindow, int]] = {}
         """Correlation -> bulk bytes of abandoned attempts. They may still be queued, so they stay in their window."""
@@ -113,22 +113,22 @@ class Router:
     def _earliest(self, deadlines_ns: Sequence[int]) -> int:
         return min(deadlines_ns) if self._has_own_deadlines else deadlines_ns[0]
 
-    def submit_transaction(self, group: str, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int) -> bool:
+    def submit_transaction(self, group: str, keyspace: str, batch: Batch, slots: list[Slot], deadline_ns: int) -> bool:
         """Queue a single-group transaction for a multi-transaction batch. Return False if it must be sent alone."""
         lane = self._open_lane(Route(group, TRANSACTIONS, batch.consistency))
-        if not lane.waiting.add_transaction(keyspace, batch, handles, deadline_ns):
+        if not lane.waiting.add_transaction(keyspace, batch, slots, deadline_ns):
             return False
-        self.outstanding += len(handles)
+        self.outstanding += len(slots)
         self.dirty[lane] = None
         return True
 
-    def submit(self, pending: PendingBatch, now_ns: int) -> None:
+    def submit(self, pending: PendingBatch[H], now_ns: int) -> None:
         """Accept a query, or a batch that already has request numbers. It bypasses the lanes."""
         self.outstanding += len(pending.handles)
         pending.to_any_replica = pending.at_one
         self._dispatch(pending, now_ns)
 
-    def _lane_for_key(self, kind: int, key: bytes, keyspace: str, level: str | None) -> Lane:
+    def _lane_for_key(self, kind: int, key: bytes, keyspace: str, level: str | None) -> Lane[H]:
         last = self._last_stretch.get((kind, keyspace, level))
         if last is not None and last[0] <= key and (last[1] is None or key < last[1]):
             return last[2]
@@ -141,7 +141,7 @@ class Router:
             self._last_stretch[kind, keyspace, level] = (stretch.start, stretch.end, lane)
         return lane
 
-    def _open_lane(self, route: Route) -> Lane:
+    def _open_lane(self, route: Route) -> Lane[H]:
         if route not in self._lanes:
             self._lanes[route] = Lane(self._next_id(), route)
         return self._lanes[route]
@@ -163,7 +163,7 @@ class Router:
                 if remote:
                     self._send_to(node, remote)
 
-    def _send_waiting(self, lane: Lane, now_ns: int) -> None:
+    def _send_waiting(self, lane: Lane[H], now_ns: int) -> None:
         """Move the operations that are due from a lane to the outbox, and set a timer for the rest."""
         group = self._group(lane.route.group)
         if self.map is not None and group is None:  # route each key by the current map
@@ -190,7 +190,7 @@ class Router:
         if lane.waiting.keys:
             self.timers.start_by(lane.id, min(check_ns, self._earliest(lane.waiting.deadlines_ns)), lane)
 
-    def _on_room(self, lane: Lane, now_ns: int) -> None:
+    def _on_room(self, lane: Lane[H], now_ns: int) -> None:
         """Send what has waited for the window. Refuse what would time out on its way, or nothing would succeed."""
         arrival_ns = now_ns + min(2 * lane.latency_ns, self.timeout_ns // 2)
         if lane.waiting.keys and self._earliest(lane.waiting.deadlines_ns) <= arrival_ns:
@@ -198,7 +198,7 @@ class Router:
             self._finish(late, Overloaded("too many large writes were ahead of this one; send it again"))
         self._send_waiting(lane, now_ns)
 
-    def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
+    def _take_batch(self, lane: Lane[H], count: int) -> PendingBatch[H]:
         """Take up to `count` operations that fit into one message, and number the writes."""
         sizes = self.sizes.shared
         count = min(count, self._knobs.client_batch_operations_max, sizes.operations)
@@ -208,7 +208,7 @@ class Router:
             pending.batch.client, pending.batch.numbers = self._next_request_ids(count)
         return pending
 
-    def _enqueue(self, pending: PendingBatch, group: Group, now_ns: int) -> None:
+    def _enqueue(self, pending: PendingBatch[H], group: Group, now_ns: int) -> None:
         """Address a batch to the primary. Address gets at ONE to the replicas that the strategy chooses (C7)."""
         # An atomic read must be served by a single replica.
         keys = pending.batch.keys[:1] if pending.batch.atomic else pending.batch.keys
@@ -227,7 +227,7 @@ class Router:
         assert self.map is not None
         return self.peers.assign(self.map.nodes_of(group), keys, now_ns)
 
-    def _begin_attempt(self, pending: PendingBatch, group: Group, node: str, now_ns: int) -> None:
+    def _begin_attempt(self, pending: PendingBatch[H], group: Group, node: str, now_ns: int) -> None:
         """Put a batch into the outbox and start its timer."""
         assert not pending.is_sent, "a batch has one attempt in flight"
         pending.id, pending.is_sent, pending.sent_ns = self._next_id(), True, now_ns
@@ -254,9 +254,9 @@ class Router:
         is_apart = pending.batch.is_refresh and self.map is not None and self.map.format >= 3
         self.outbox.setdefault(node + REFRESHES if is_apart else node, []).append(pending)
 
-    def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
+    def _send_to(self, node: str, batches: list[PendingBatch[H]]) -> None:
         """Pack batches into messages for a node. With ANY, send each one to the read subject of its first shard."""
-        message: dict[PendingBatch, object] = {}
+        message: dict[PendingBatch[H], object] = {}
         subject, room = self._subjects.node_request(node), self.sizes.message
         for pending in batches:
             fields, size = pending.to_wire()
@@ -276,7 +276,7 @@ class Router:
         if message:
             self._send_message(subject, {"requests": [*message.values()]}, [*message])
 
-    def _send_message(self, subject: str, fields: object, batches: list[PendingBatch]) -> None:
+    def _send_message(self, subject: str, fields: object, batches: list[PendingBatch[H]]) -> None:
         correlation = self._request(subject, encode_cbor(fields))
         self._messages[correlation] = dict(enumerate(batches))
         for position, pending in enumerate(batches):
@@ -311,14 +311,16 @@ class Router:
                 self._on_late_reply(pending, reply, now_ns)
         return True
 
-    def _decode(self, batches: dict[int, PendingBatch], body: bytes | None) -> tuple[dict[PendingBatch, Reply], int]:
+    def _decode(
+        self, batches: dict[int, PendingBatch[H]], body: bytes | None
+    ) -> tuple[dict[PendingBatch[H], Reply], int]:
         """Return the replies in a response, and the newest map version that they report."""
         if body is None:
             return dict.fromkeys(batches.values()), 0
         response = decode_cbor(body)
         if "code" in response:
             return {pending: from_body(response) for pending in batches.values()}, 0
-        replies: dict[PendingBatch, Reply] = {}
+        replies: dict[PendingBatch[H], Reply] = {}
         encoded = response.get("answers", [response])
         for position, fields in zip(response.get("places", [0]), encoded, strict=True):
             if (pending := batches.get(position)) is None:
@@ -334,7 +336,7 @@ class Router:
                 replies[pending] = reply, self._results(pending, reply)
         return replies, max(0, *[fields.get("map_version", 0) for fields in encoded])
 
-    def _on_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
+    def _on_reply(self, pending: PendingBatch[H], reply: Reply, now_ns: int) -> None:
         """Handle the reply to the attempt in flight."""
         lane, peer = pending.lane, self.peers[pending.node]
         self._end_attempt(pending, now_ns)
@@ -350,7 +352,7 @@ class Router:
             self.on_sign_of_life(pending.node, now_ns)
         self._on_result(pending, reply, now_ns)
 
-    def _on_result(self, pending: PendingBatch, reply: Result, now_ns: int) -> None:
+    def _on_result(self, pending: PendingBatch[H], reply: Result, now_ns: int) -> None:
         """Report the outcomes of a batch without an attempt in flight, and retry what has none."""
         if isinstance(reply, BusKVError):
             self._on_failure(pending, reply, now_ns)
@@ -366,7 +368,7 @@ class Router:
             return
         self._finish(pending, results)
 
-    def _end_attempt(self, pending: PendingBatch, now_ns: int) -> None:
+    def _end_attempt(self, pending: PendingBatch[H], now_ns: int) -> None:
         """Stop waiting for a reply, and wake the operations that waited for this attempt."""
         self.timers.stop(pending.id)
         lane, pending.lane = pending.lane, None
@@ -395,7 +397,7 @@ class Router:
         if window.waiting:  # first, so that no lane takes the room out of turn
             self.dirty = {window: None, **self.dirty}
 
-    def _finish(self, pending: PendingBatch, outcome: list[Any] | BusKVError) -> None:
+    def _finish(self, pending: PendingBatch[H], outcome: list[Any] | BusKVError) -> None:
         """Report the results of a batch, or one failure for all of its operations."""
         self._on_outcome(pending, outcome if isinstance(outcome, BusKVError) else None)
         self.timers.stop(pending.id)
@@ -406,7 +408,7 @@ class Router:
 
     # ---- failures and retries ----
 
-    def _on_partial_reply(self, pending: PendingBatch, reply: BatchReply, results: list[Any], now_ns: int) -> None:
+    def _on_partial_reply(self, pending: PendingBatch[H], reply: BatchReply, results: list[Any], now_ns: int) -> None:
         """Report the operations that succeeded. Retry those that failed or did not fit into the reply."""
         self._on_outcome(pending, None)
         failures = {i: from_body(failure) for i, failure in reply.failures.items()}
@@ -433,7 +435,7 @@ class Router:
                 ]
             self._dispatch(rest, now_ns)
 
-    def _on_late_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
+    def _on_late_reply(self, pending: PendingBatch[H], reply: Reply, now_ns: int) -> None:
         """Accept an abandoned attempt's reply if nothing in it failed. Otherwise a slow node would complete nothing."""
         if not pending.id or reply is None or isinstance(reply, BusKVError):
             return
@@ -453,14 +455,14 @@ class Router:
         else:
             self._finish(pending, reply[1] if isinstance(reply, tuple) else [reply])
 
-    def _on_no_reply(self, pending: PendingBatch, reason: str, now_ns: int) -> None:
+    def _on_no_reply(self, pending: PendingBatch[H], reason: str, now_ns: int) -> None:
         if pending.to_any_replica and pending.node != ANY:  # choose another replica
             self.peers[pending.node].avoid(now_ns)
             self._dispatch(pending, now_ns)
             return
         self._on_failure(pending, self._unavailable(pending.group, reason), now_ns)
 
-    def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
+    def _on_failure(self, pending: PendingBatch[H], failure: BusKVError, now_ns: int) -> None:
         if pending.to_any_replica and failure.refreshes_map:  # a refused get at ONE goes to the primary (C7)
             pending.to_any_replica = False
             self._dispatch(pending, now_ns)
@@ -473,7 +475,7 @@ class Router:
             return
         self._retry_later(pending, failure, now_ns)
 
-    def _retry_later(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
+    def _retry_later(self, pending: PendingBatch[H], failure: BusKVError, now_ns: int) -> None:
         """Schedule a retry if the failure allows one. Fail the operations whose deadline comes before it."""
         pending.note_failure(failure)
         pending.to_any_replica = pending.at_one
@@ -511,7 +513,7 @@ class Router:
         reason = reason or f"{group.primary}, the primary of group {id}, does not answer"
         return ShardUnavailable(f"{reason}; send it again")
 
-    def _dispatch(self, batch: PendingBatch, now_ns: int) -> None:
+    def _dispatch(self, batch: PendingBatch[H], now_ns: int) -> None:
         """Use the current map to route a batch that is not in a lane. Split it if its keys are in several groups."""
         if (pending := self._before_send(batch, now_ns)) is None:
             return
@@ -535,19 +537,19 @@ class Router:
                 self.timers.start(piece.id, self._earliest(piece.deadlines_ns), piece)
                 window.waiting[piece] = partial(self._retry_now, piece, piece.id)
 
-    def _may_try(self, pending: PendingBatch, group: Group) -> bool:
+    def _may_try(self, pending: PendingBatch[H], group: Group) -> bool:
         """A silent primary may only be busy. So a new refresh does not compete with bulk writes for the probe (C8)."""
         if group.state is not GroupState.ACTIVE:
             return False
         return not self.peers[group.primary].is_blocked or (pending.batch.is_refresh and not pending.attempts)
 
-    def _retry_now(self, pending: PendingBatch, id: int, now_ns: int) -> None:
+    def _retry_now(self, pending: PendingBatch[H], id: int, now_ns: int) -> None:
         if pending.id == id:  # otherwise it has been sent or finished since
             self.timers.stop(id)
             pending.id = 0
             self._dispatch(pending, now_ns)
 
-    def _on_no_group(self, pending: PendingBatch, shards: ShardMap, now_ns: int) -> None:
+    def _on_no_group(self, pending: PendingBatch[H], shards: ShardMap, now_ns: int) -> None:
         """Fail a batch that no single group can execute. A client first makes sure that its map is current (C14)."""
         is_routed_by_keys = pending.query is None and not pending.only_group
         if is_routed_by_keys and all(map(shards.shard_of, pending.keyspaces, pending.batch.keys)):
@@ -581,7 +583,7 @@ class Router:
             else:
                 self._on_overdue(item, now_ns)
 
-    def _on_overdue(self, pending: PendingBatch, now_ns: int) -> None:
+    def _on_overdue(self, pending: PendingBatch[H], now_ns: int) -> None:
         """Suspect a primary whose reply is overdue, unless it still replies to other batches."""
         peer = self.peers[pending.node]
         suspect_ns = peer.replied_ns + self._suspect_after_ns
@@ -607,7 +609,7 @@ class Router:
             event = SuspectEvent(node=group.primary, group=id, by=self._name, reason=reason)
             self._publish(self._subjects.suspect_event(group.primary), encode_json(unshaped(event)))
 
-    def _abandon_attempt(self, pending: PendingBatch, now_ns: int) -> None:
+    def _abandon_attempt(self, pending: PendingBatch[H], now_ns: int) -> None:
         if message := pending.message:
             _, late = self._abandoned.setdefault(message, (pending.node, WeakValueDictionary()))
             late[pending.position] = pending
@@ -648,10 +650,10 @@ class Router:
             if not pending.is_sent:
                 self.timers.start_by(pending.id, retry_ns, pending)
 
-    def _pending_batches(self) -> list[PendingBatch]:
+    def _pending_batches(self) -> list[PendingBatch[H]]:
         return [item for item in self.timers.items() if isinstance(item, PendingBatch)]
 
-    def _is_outdated(self, pending: PendingBatch) -> bool:
+    def _is_outdated(self, pending: PendingBatch[H]) -> bool:
         group = self._group(pending.group)
         return group is None or group.epoch != pending.epoch
 
@@ -676,7 +678,7 @@ class Router:
         """Read the map soon. `is_stale` says that a newer one exists; `from_store` rules out a cached one."""
 
     @abstractmethod
-    def _is_map_newer_than(self, pending: PendingBatch) -> bool:
+    def _is_map_newer_than(self, pending: PendingBatch[H]) -> bool:
         """Return whether the map has every change that was stored before these operations began."""
 
     @abstractmethod
@@ -684,30 +686,30 @@ class Router:
         """Return the client id and `count` new, ascending request numbers."""
 
     @abstractmethod
-    def _results(self, pending: PendingBatch, reply: BatchReply) -> list[Any]:
+    def _results(self, pending: PendingBatch[H], reply: BatchReply) -> list[Any]:
         """Convert a columnar reply to one result per operation."""
 
     @abstractmethod
-    def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
+    def _report(self, pending: PendingBatch[H], outcomes: Sequence[Any]) -> None:
         """Pass results or errors to the callers."""
 
     @abstractmethod
-    def _due(self, lane: Lane, now_ns: int) -> int:
+    def _due(self, lane: Lane[H], now_ns: int) -> int:
         """Return how many of the waiting operations to send now."""
 
-    def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
+    def _before_send(self, pending: PendingBatch[H], now_ns: int) -> PendingBatch[H] | None:
         """Return the operations that may be sent now, after failing or postponing the others."""
         return pending
 
-    def _is_bulk(self, handle: Any) -> bool:
+    def _is_bulk(self, handle: H | Slot) -> bool:
         """Return whether the operation is part of a call for any number of keys."""
         return False
 
-    def _submit_locally(self, pending: PendingBatch) -> bool:
+    def _submit_locally(self, pending: PendingBatch[H]) -> bool:
         """Pass a batch to a replica in this process. Return False if there is no suitable one."""
         return False
 
-    def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
+    def _on_outcome(self, pending: PendingBatch[H], failure: BusKVError | None) -> None:
         """Observe the outcome of a batch before it is delivered."""
 
     def _on_unreadable(self, error: Exception) -> None:

@@ -18,8 +18,15 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import Codec
 from bus_kv.protocol.operations import KEY_VERBS
+from bus_kv.protocol.replies import Respond
 from bus_kv.protocol.verbs import decode_request
 from bus_kv.routing.pending import Columns
+from nodes.kv.request import ReplyTo
+
+PlainCaller: TypeAlias = bytes | ReplyTo
+"""The sender of a plain request. For an untraced one in JSON its reply subject is enough, which saves an object."""
+Caller: TypeAlias = PlainCaller | Respond
+"""The gateway's handle of an operation or a page. Plain callers share no batch with others."""
 
 NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
 
@@ -53,7 +60,7 @@ _key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
 
 def decode_calls(
     verb: str, bodies: list[bytes], keyspace: str, value_bytes_max: int
-) -> tuple[Columns, list[str], list[Codec]]:
+) -> tuple[Columns[Caller], list[str], list[Codec]]:
     """Return the operations, the consistency level of each ("" if omitted), and the codec of each reply.
 
     There are no codecs if all bodies are JSON text. `keyspace` applies to the bodies that name none. A request without
@@ -73,7 +80,8 @@ def decode_calls(
     if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
         raise MalformedRequest("a key or a value is too short or too long")
 
-    columns, names = Columns(keys), [*map(_keyspace, calls)]
+    columns: Columns[Caller] = Columns(keys)
+    names = [*map(_keyspace, calls)]
     columns.keyspaces = [name or keyspace for name in names] if any(names) else [keyspace] * count
     if any(map(_id, calls)):
         columns.clients, columns.numbers = _identities([*map(_id, calls)])

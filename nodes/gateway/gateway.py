@@ -8,7 +8,6 @@ replica does not go over the bus.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import compress, filterfalse, groupby
 from math import ceil
@@ -23,38 +22,38 @@ from bus_kv.protocol.batch import HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, context_in
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.operations import KIND_NAMES
-from bus_kv.protocol.replies import BatchResults, GroupReply, OperationResult, Respond, VerbReply, result_of
+from bus_kv.protocol.replies import BatchResults, OperationResult, Respond, VerbReply, result_of
 from bus_kv.protocol.requests import DataRequest, DeletePrefixRequest, RangeRequest, ShardRequest, locate
 from bus_kv.protocol.shard_map import Stretch
-from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
-from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, Columns, Lane, PendingBatch, Route
+from bus_kv.routing.atomic import submit_atomic, wire_results
+from bus_kv.routing.pending import (
+    NAMED_WRITES,
+    READS,
+    TRANSACTIONS,
+    WRITES,
+    Collector,
+    Columns,
+    Lane,
+    PendingBatch,
+    Route,
+    Slot,
+)
 from bus_kv.routing.router import Router, no_keyspace
 from nodes.context import Context
-from nodes.gateway.calls import decode_calls, encode_results
+from nodes.gateway.calls import Caller, PlainCaller, decode_calls, encode_results
 from nodes.gateway.pages import Page
 from nodes.groups.requests import Requests
 from nodes.groups.scope import SubjectScope
-from nodes.kv.request import ReplyTo, Request
+from nodes.kv.request import GroupResult, ReplyTo, Request
 
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
 LINGER_FROM, LINGER_UNTIL, LINGER_NS_MAX = 24, 128, 5 * MILLISECOND_NS
 """After a batch of at least 24 writes, a lane waits until 128 have gathered, but for at most 5 ms."""
-_PLAIN = (bytes, ReplyTo)
-"""The types of the handles of `Calls`. Bytes are the reply subject of an untraced request in JSON."""
 
 
-@dataclass(slots=True)
-class Caller:
-    """A client request in progress. It serves as the router's handle, except for `Calls` and pages."""
-
-    respond: Respond
-    size: int = 0
-    """Bytes of keys and values."""
-
-
-class Gateway(Router):
+class Gateway(Router[Caller]):
     """Owns the routed requests of this node from their arrival to their one reply, and limits how many there are.
 
     The node sets `start_transaction` and `start_alone` before the first request. A write without a request_id gets one
@@ -107,7 +106,9 @@ class Gateway(Router):
         except BusKVError:
             self._divide(calls, now_ns)
             return
-        columns.handles = self._handles(calls, columns, codecs, now_ns) if codecs or calls.headers else calls.replies
+        columns.handles += calls.replies
+        if codecs or calls.headers:
+            self._set_reply_options(calls, columns, codecs, now_ns)
         columns.deadlines_ns = [now_ns + self.timeout_ns] * count
         self.outstanding += count
         self._bytes += sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))
@@ -129,20 +130,17 @@ class Gateway(Router):
         reply = calls.replies[0].decode(errors="replace")
         self.start_alone(Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope))
 
-    def _handles(self, calls: Calls, columns: Columns, codecs: list[Codec], now_ns: int) -> list[Any]:
-        """Return the reply subjects, with a ReplyTo in place of each that needs another codec or ends a span."""
-        handles: list[Any] = [*calls.replies]
-        for i, codec in enumerate(codecs or [Codec.JSON] * len(handles)):
+    def _set_reply_options(self, calls: Calls, columns: Columns[Caller], codecs: list[Codec], now_ns: int) -> None:
+        """Put a ReplyTo in place of each reply subject whose reply needs another codec or ends a span."""
+        for i, codec in enumerate(codecs or [Codec.JSON] * len(calls.replies)):
             trace = context_in(calls.headers[i]) if i in calls.headers else ""
             if trace or codec is not Codec.JSON:
-                handles[i] = ReplyTo(handles[i].decode(errors="replace"), codec, calls.verb, now_ns)
+                to = columns.handles[i] = ReplyTo(calls.replies[i].decode(errors="replace"), codec, calls.verb, now_ns)
             if trace:
-                span = self._node.tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})
-                handles[i].span = span
-                columns.traces.append((i, i + 1, span.context))
-        return handles
+                to.span = self._node.tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})
+                columns.traces.append((i, i + 1, to.span.context))
 
-    def _routes(self, columns: Columns, levels: list[str]) -> list[tuple[Route, Columns]]:
+    def _routes(self, columns: Columns[Caller], levels: list[str]) -> list[tuple[Route, Columns[Caller]]]:
         """Divide the operations by lane. Operations on one key keep their order."""
         map, keyspace, count = self._node.map, columns.keyspaces[0], len(levels)
         stretches: Sequence[Stretch | None] = map.stretches(keyspace)
@@ -168,12 +166,13 @@ class Gateway(Router):
         level = level or self._node.map.keyspaces[keyspace].consistency
         return Route(stretch.group, kind, level) if stretch and stretch.is_ok else Route("", kind, level, keyspace)
 
-    def _read_here(self, route: Route, gets: Columns) -> bool:
+    def _read_here(self, route: Route, gets: Columns[Caller]) -> bool:
         """Pass gets to the local replica, without lane, outbox and timer. Return False if it does not serve them."""
         replica, at_one = self._node.replicas.get(route.group), route.level == "one"
         if replica is None or not (replica.serves_at_one if at_one else replica.log.is_active):
             return False
         batch = gets.batch(route.level or "")
+        pending: PendingBatch[Caller]
         pending = PendingBatch(gets.keyspaces[0], gets.handles, gets.deadlines_ns, batch, at_one=at_one)
         pending.to_any_replica, pending.is_memory_only = at_one, len(gets.keys) > 1
         pending.map, pending.group, pending.epoch = self.map, route.group, replica.log.group.epoch
@@ -200,63 +199,56 @@ class Gateway(Router):
                 identity = keyspace.identity
             if isinstance(request, DeletePrefixRequest):
                 request.request_id = request.request_id or self._node.request_ids.next()
-            self._start_page(Page(request, trace, identity), respond, now_ns)
+            self._start_page(Page(request, trace, identity), respond, now_ns + self.timeout_ns)
             return
         batch = request.batch
         if request.verb == "cancel":
             respond = partial(_respond_to_cancel, respond)
-        call = Caller(respond, batch.data_bytes)
-        self._bytes += call.size
+        size = batch.data_bytes
+        self._bytes += size
+        respond = partial(self._respond, size, respond)
         batch.traces = [(0, len(batch), trace)] if trace else []
         if batch.atomic:
-            self._start_atomic(request, call, now_ns)
+            self._start_atomic(request, respond, now_ns)
             return
-        self._start_batch(request, call, now_ns)
+        self._start_batch(request, respond, now_ns)
 
-    def _start_atomic(self, request: DataRequest, call: Caller, now_ns: int) -> None:
+    def _start_atomic(self, request: DataRequest, respond: Respond, now_ns: int) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
-        id, finish = request.request_id or self._node.request_ids.next(), partial(self._respond, call)
+        id = request.request_id or self._node.request_ids.next()
 
         def on_result(result: BatchResults | BusKVError) -> None:
             has_time = self._node.now_ns - now_ns < self.timeout_ns // 2
             if isinstance(result, WrongShard) and has_time:  # a move has separated its keys
-                self.start_transaction(request, id, finish)
+                self.start_transaction(request, id, respond)
                 return
-            finish(result)
+            respond(result)
 
         if not submit_atomic(self, request, id, on_result, now_ns):
-            self.start_transaction(request, id, finish)
+            self.start_transaction(request, id, respond)
 
-    def _start_batch(self, request: DataRequest, call: Caller, now_ns: int) -> None:
+    def _start_batch(self, request: DataRequest, respond: Respond, now_ns: int) -> None:
         """Route operations that share one request id."""
         batch, count = request.batch, len(request.batch)
         batch.consistency = request.consistency or ""
         batch.client, number = request.request_id or self._node.request_ids.next()
         batch.numbers = [number] * count
-        handles: list[Any] = [call]
+        handles: Sequence[Caller | Slot] = [respond]
         if request.verb == "batch":
             batch.indexes = [*range(count)]
-            collector = Collector(lambda results: self._respond(call, {"results": results}), count)
-            handles = collector.handles()
+            handles = Collector(lambda results: respond({"results": results}), count).slots()
         # Gets in a batch with writes go to the primary, because they must see those writes.
         at_one = batch.consistency == "one" and batch.kinds.count(b.GET) == count
         deadlines_ns = [now_ns + self.timeout_ns] * count
         for piece in split_batch(batch, self.sizes.batch):
             own, handles = handles[: len(piece)], handles[len(piece) :]
+            pending: PendingBatch[Caller]
             pending = PendingBatch(request.keyspace, own, deadlines_ns[: len(piece)], piece, at_one=at_one)
             pending.is_one_request = request.verb == "batch"
             self.submit(pending, now_ns)
 
-    def _start_page(self, page: Page, respond: Respond, now_ns: int) -> None:
-        def on_reply(reply: GroupReply | BusKVError) -> None:
-            result = page.result(reply)
-            if result is None:
-                self._start_page(page, respond, now_ns)
-            else:
-                respond(result)
-
-        pending = PendingBatch(page.request.keyspace, [on_reply], [now_ns + self.timeout_ns], query=page)
-        self.submit(pending, self._node.now_ns)
+    def _start_page(self, page: Page, respond: Respond, deadline_ns: int) -> None:
+        self.submit(PendingBatch(page.request.keyspace, [respond], [deadline_ns], query=page), self._node.now_ns)
 
     # ---- load ----
 
@@ -291,13 +283,13 @@ class Gateway(Router):
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         self._node.fetch_map()
 
-    def _is_map_newer_than(self, pending: PendingBatch) -> bool:
+    def _is_map_newer_than(self, pending: PendingBatch[Caller]) -> bool:
         return True  # a request that the map could not route at its arrival has waited for a read (unroutable.py)
 
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
         return self._node.request_ids.take(count)
 
-    def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
+    def _on_outcome(self, pending: PendingBatch[Caller], failure: BusKVError | None) -> None:
         if failure is not None and not pending.final_error(failure).definite:
             # The caller's error will show the request id.
             self._node.request_ids.retire((pending.request_id or "").rpartition(":")[0])
@@ -305,7 +297,7 @@ class Gateway(Router):
     def _on_unreadable(self, error: Exception) -> None:
         self._node.drop("answer", error if isinstance(error, BusKVError) else BusKVError(repr(error)))
 
-    def _due(self, lane: Lane, now_ns: int) -> int:
+    def _due(self, lane: Lane[Caller], now_ns: int) -> int:
         """Gather writes while a batch is in flight, because a log entry costs as much as fifty of them.
 
         A batch at ALL may wait for the slowest member, so nothing gathers behind it.
@@ -314,7 +306,7 @@ class Gateway(Router):
         is_gathering = (lane.on_time or count < lane.awaited) and now_ns < lane.late_ns
         return 0 if is_gathering and lane.route.kind in (WRITES, NAMED_WRITES) and lane.route.level != "all" else count
 
-    def _linger(self, lane: Lane, answered: PendingBatch) -> None:
+    def _linger(self, lane: Lane[Caller], answered: PendingBatch[Caller]) -> None:
         """Let the callers of a large batch join the next one, because most of them write again at once.
 
         The wait is at most half the time that the batch took, as PostgreSQL's manual advises for `commit_delay`.
@@ -323,12 +315,12 @@ class Gateway(Router):
         lane.awaited = min(len(lane.waiting) + len(answered.handles), LINGER_UNTIL)
         lane.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, LINGER_NS_MAX)
 
-    def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
+    def _take_batch(self, lane: Lane[Caller], count: int) -> PendingBatch[Caller]:
         pending = super()._take_batch(lane, count)
         pending.is_memory_only = lane.route.kind != TRANSACTIONS
         return pending
 
-    def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
+    def _on_failure(self, pending: PendingBatch[Caller], failure: BusKVError, now_ns: int) -> None:
         cold = failure.detail.get("cold") if pending.is_memory_only else None
         pending.is_memory_only = False
         if type(cold) is not list:
@@ -342,7 +334,7 @@ class Gateway(Router):
                 piece.to_any_replica = pending.to_any_replica
                 self._dispatch(piece, now_ns)
 
-    def _submit_locally(self, pending: PendingBatch) -> bool:
+    def _submit_locally(self, pending: PendingBatch[Caller]) -> bool:
         if pending.node != self._name:
             replica = self._node.replicas.get(pending.group) if pending.to_any_replica else None
             if replica is None or not self._node.replicas.use(pending.group).serves_at_one:
@@ -351,7 +343,7 @@ class Gateway(Router):
         self._admit(pending, pending.give_up_ns)
         return True
 
-    def _admit(self, pending: PendingBatch, give_up_ns: int) -> None:
+    def _admit(self, pending: PendingBatch[Caller], give_up_ns: int) -> None:
         """Pass a batch or a query to the local replica, which replies before `give_up_ns`."""
         now_ns, requests = self._node.now_ns, self._requests
         pending.replied_by, deadline_ns = self._name, now_ns + (give_up_ns - now_ns) * 4 // 5
@@ -361,11 +353,14 @@ class Gateway(Router):
         else:
             epoch = None if pending.to_any_replica else pending.epoch
             request = Request(pending.batch, b"", epoch, deadline_ns, requests.reply)
-            request.is_memory_only, request.is_checked = pending.is_memory_only, type(pending.handles[0]) in _PLAIN
+            request.is_memory_only, request.is_checked = (
+                pending.is_memory_only,
+                isinstance(pending.handles[0], PlainCaller),
+            )
         request.reply_to = partial(self._on_local_reply, pending, pending.id)
         requests.admit(pending.group, pending.keyspace, request)
 
-    def _on_local_reply(self, pending: PendingBatch, id: int, reply: BatchReply | GroupReply | BusKVError) -> None:
+    def _on_local_reply(self, pending: PendingBatch[Caller], id: int, reply: GroupResult) -> None:
         if pending.id == id:  # otherwise the attempt was abandoned
             if len(pending.handles) >= LINGER_FROM and pending.lane is not None and pending.lane.in_flight == 1:
                 self._linger(pending.lane, pending)
@@ -374,10 +369,10 @@ class Gateway(Router):
 
     # ---- replies ----
 
-    def _results(self, pending: PendingBatch, reply: BatchReply) -> list[Any]:
+    def _results(self, pending: PendingBatch[Caller], reply: BatchReply) -> list[Any]:
         """Return the finished body for each caller whose handle is a reply subject, and a map for the others."""
         handles, batch = pending.handles, pending.batch
-        if type(handles[0]) not in _PLAIN:
+        if not isinstance(handles[0], PlainCaller):
             return wire_results(pending, reply)
         shards = pending.shards()
         try:
@@ -387,42 +382,49 @@ class Gateway(Router):
         room = self._node.payload.own_bytes - HEADERS_BYTES
         if ReplyTo in map(type, handles) or max(map(len, results)) > room:
             for i, handle in enumerate(handles):
-                if type(handle) is ReplyTo or len(results[i]) > room:
+                if isinstance(handle, ReplyTo) or len(results[i]) > room:
                     results[i] = result_of(batch, reply, i, shards[i], pending.replied_by)
         return results
 
-    def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
-        handles, node = pending.handles, self._node
+    def _report(self, pending: PendingBatch[Caller], outcomes: Sequence[Any]) -> None:
+        node, first = self._node, pending.handles[0]
         self._adapt(pending.deadlines_ns[0] - self.timeout_ns, isinstance(outcomes[0], Overloaded))
-        if type(handles[0]) not in _PLAIN:
-            for handle, outcome in zip(handles, outcomes, strict=True):
-                if type(handle) is tuple:
-                    collector, position = handle
-                    collector.set_result(position, outcome)
-                elif type(handle) is Caller:
-                    self._respond(handle, outcome)
-                else:
-                    handle(outcome)
+        if not isinstance(first, PlainCaller):
+            self._report_each(pending, outcomes, range(len(outcomes)))
             return
         self._bytes -= pending.batch.data_bytes
+        subjects: Sequence[Any] = pending.handles  # `_results` makes a body only for a reply subject
         calls: Iterable[tuple[int, int]] = zip(pending.batch.kinds, pending.deadlines_ns, strict=True)
         if {*map(type, outcomes)} != {bytes}:
             # Errors, CBOR, binary data, slices and traced requests are encoded one at a time.
-            is_body = [type(outcome) is bytes for outcome in outcomes]
-            for i in filterfalse(is_body.__getitem__, range(len(handles))):
-                verb, arrived_ns = KIND_NAMES[pending.batch.kinds[i]], pending.deadlines_ns[i] - self.timeout_ns
-                to = handles[i]
-                to = ReplyTo(to.decode(errors="replace"), Codec.JSON, verb, arrived_ns) if type(to) is bytes else to
-                self._requests.send(to, outcomes[i])
-            handles, outcomes, calls = ([*compress(column, is_body)] for column in (handles, outcomes, calls))
+            is_body = [isinstance(outcome, bytes) for outcome in outcomes]
+            self._report_each(pending, outcomes, filterfalse(is_body.__getitem__, range(len(outcomes))))
+            subjects, outcomes, calls = ([*compress(column, is_body)] for column in (subjects, outcomes, calls))
         for (kind, deadline_ns), run in groupby(calls):
             took_ns = node.now_ns - (deadline_ns - self.timeout_ns)
             node.endpoints[KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
-        node.add_effect(Replies(handles, outcomes))
+        node.add_effect(Replies(subjects, outcomes))
 
-    def _respond(self, call: Caller, result: VerbReply | BusKVError) -> None:
-        self._bytes -= call.size
-        call.respond(result)
+    def _report_each(self, pending: PendingBatch[Caller], outcomes: Sequence[Any], positions: Iterable[int]) -> None:
+        for i in positions:
+            to, outcome = pending.handles[i], outcomes[i]
+            if isinstance(to, ReplyTo):
+                self._requests.send(to, outcome)
+            elif isinstance(to, Slot):
+                to.fill(outcome)
+            elif isinstance(to, bytes):
+                verb, arrived_ns = KIND_NAMES[pending.batch.kinds[i]], pending.deadlines_ns[i] - self.timeout_ns
+                self._requests.send(ReplyTo(to.decode(errors="replace"), Codec.JSON, verb, arrived_ns), outcome)
+            elif not isinstance(page := pending.query, Page):
+                to(outcome)
+            elif (result := page.result(outcome)) is not None:
+                to(result)
+            else:
+                self._start_page(page, to, pending.deadlines_ns[i])
+
+    def _respond(self, size: int, respond: Respond, result: VerbReply | BusKVError) -> None:
+        self._bytes -= size
+        respond(result)
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         """Clear suspicions of the sender and its active groups. Without traffic, nothing else would clear them."""

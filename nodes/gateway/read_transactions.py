@@ -19,9 +19,10 @@ from bus_kv.protocol.batch import Batch, split_batch
 from bus_kv.protocol.replies import OperationOutcome
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.transactions import QualifiedKey
-from bus_kv.routing.atomic import Collector, OnDone, OnResults
-from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.atomic import OnDone
+from bus_kv.routing.pending import Collector, OnResults, PendingBatch, Slot
 from nodes.context import Context
+from nodes.gateway.calls import Caller
 from nodes.gateway.gateway import Gateway
 
 TRIES_MAX = 3
@@ -110,7 +111,7 @@ class ReadOnlyTransactions:
         collector = Collector(on_results, len(reads))
         extra_ns = extra_time_ns(len(reads), sum([len(key) for _, _, key in reads]))
         for (kind, keyspace), indexes in batches.items():
-            handles = ((collector, i) for i in indexes)
+            handles = (Slot(collector, i) for i in indexes)
             for at in range(0, len(indexes), sizes.operations):
                 keys = [reads[i][2] for i in indexes[at : at + sizes.operations]]
                 batch = Batch(bytes([kind]) * len(keys), keys, consistency="quorum")
@@ -118,6 +119,6 @@ class ReadOnlyTransactions:
                 for piece in split_batch(batch, sizes.batch):
                     deadlines_ns = [now_ns + self._gateway.timeout_ns + extra_ns] * len(piece)
                     taken = [*islice(handles, len(piece))]
-                    pending = PendingBatch(keyspace, taken, deadlines_ns, piece)
+                    pending: PendingBatch[Caller] = PendingBatch(keyspace, taken, deadlines_ns, piece)
                     pending.is_one_request, pending.extra_time_ns = True, extra_ns
                     self._gateway.submit(pending, now_ns)

@@ -43,12 +43,13 @@ from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState
 from bus_kv.protocol.transactions import QualifiedKey, Step
-from bus_kv.routing.atomic import FIRST_INDEX, OnResults, committed, execute, failure_of
+from bus_kv.routing.atomic import FIRST_INDEX, committed, execute, failure_of
+from bus_kv.routing.pending import OnResults
 from bus_kv.routing.router import shard_of
 from nodes.context import Context, TimedComponent
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.read_transactions import ReadOnlyTransactions
-from nodes.kv.request import Request
+from nodes.kv.request import GroupResult, Request
 from nodes.kv.write import not_kept
 
 GroupId: TypeAlias = tuple[str, int]
@@ -484,8 +485,8 @@ class Transactions(TimedComponent):
     def _resolve_locally(self, group: str, step: Step) -> None:
         """Resolve an attempt's intents one by one, as long as this node is the group's primary."""
 
-        def on_reply(_: Request, reply: BatchReply | BusKVError) -> None:
-            if not isinstance(reply, BusKVError) and reply.values not in (None, [t.NONE_LEFT]):
+        def on_reply(_: Request, reply: GroupResult) -> None:
+            if isinstance(reply, BatchReply) and reply.values not in (None, [t.NONE_LEFT]):
                 self._resolve_locally(group, step)
 
         replica = self._node.replicas.use_primary(group)

@@ -12,14 +12,13 @@ from bus_kv.protocol.batch import Version
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
-from bus_kv.protocol.replies import ScanPage
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.watch import Point, Read, Segment, Wait, cut, watched_tokens
 from nodes.context import Context
 from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
 from nodes.kv.recent import Keys
-from nodes.kv.request import Request
+from nodes.kv.request import GroupResult, Request
 from nodes.replica import Replica
 
 STALE_KEEPALIVES = 4
@@ -190,10 +189,12 @@ def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Resp
 def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
     """Scan a page of the first segment at QUORUM. The tokens of the page get the position at which it was read."""
 
-    def on_page(request: Request, page: ScanPage | BusKVError) -> None:
+    def on_page(request: Request, page: GroupResult) -> None:
         if isinstance(page, BusKVError):
             respond(page)
             return
+        assert isinstance(page, dict)
+        assert "items" in page
         following = page["next"]
         done, *rest = cut(read.segments[:1], [following] if following and following < tokens[1] else [])
         values = [

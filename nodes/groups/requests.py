@@ -85,7 +85,7 @@ from nodes.groups.handoff import check_given
 from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.kv.limits import DEFAULT_TTL_BYTES
-from nodes.kv.request import ReplyTo, Request
+from nodes.kv.request import GroupResult, ReplyTo, Request
 from nodes.replication.log import ReplicatedLog
 from nodes.samples import UNSERVED
 
@@ -325,7 +325,7 @@ class Requests:
 
     # ---- 3. reply ----
 
-    def reply(self, request: Request, result: BatchReply | GroupReply | BusKVError) -> None:
+    def reply(self, request: Request, result: GroupResult) -> None:
         """Count a request, deliver its result and end its span. Every admitted request ends here exactly once."""
         node, reply_to = self._node, request.reply_to
         assert reply_to is not None

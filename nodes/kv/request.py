@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -14,6 +14,8 @@ from bus_kv.protocol.batch import APPLIED, PURGE, REFRESHED, Batch, BatchReply, 
 from bus_kv.protocol.codec import Codec
 from bus_kv.protocol.replies import GroupReply
 from bus_kv.protocol.requests import ShardRequest
+
+GroupResult: TypeAlias = BatchReply | GroupReply | BusKVError
 
 
 @dataclass(slots=True)
@@ -43,9 +45,9 @@ class Request(Struct):
     epoch: int | None
     """The group's epoch in the sender's map. None for gets that any member may serve."""
     deadline_ns: int
-    on_reply: Callable[[Request, Any], None]
+    on_reply: Callable[[Request, GroupResult], None]
     """`Requests.reply` (nodes/groups/requests.py), except for requests that the primary makes itself."""
-    reply_to: ReplyTo | Callable[[Any], None] | None = None
+    reply_to: ReplyTo | Callable[[GroupResult], None] | None = None
     """A sender on the bus, or a callback of the local gateway."""
     query: ShardRequest | None = None
     """A scan, a delete_prefix, a history, or the state of a receipt."""
@@ -83,11 +85,11 @@ class Request(Struct):
 
     @classmethod
     def for_query(
-        cls, query: ShardRequest, epoch: int, deadline_ns: int, on_reply: Callable[[Request, Any], None]
+        cls, query: ShardRequest, epoch: int, deadline_ns: int, on_reply: Callable[[Request, GroupResult], None]
     ) -> Request:
         return cls(Batch(b"", []), b"", epoch, deadline_ns, on_reply, query=query)
 
-    def respond(self, result: BatchReply | GroupReply | BusKVError) -> None:
+    def respond(self, result: GroupResult) -> None:
         if self.is_answered:
             assert self.timer, "only a query that has timed out gets a second result"
             return

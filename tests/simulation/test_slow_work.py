@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from bus_kv.client.session import Session
+from bus_kv.client.session import BulkItem, Session
 from bus_kv.client.transactions import Transaction
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import TXN_BYTES_MAX, TXN_KEYS_MAX
@@ -103,7 +103,7 @@ def test_get_many_reads_large_values_for_longer_than_one_timeout(stage: Stage) -
     for key in keys:
         stage.request("put", key=key, value=b"-large-" * 80_000)
     slow_down(stage, 1500, b"-large-")
-    handles, began_ns = [("slice", i) for i in range(len(keys))], stage.world.now_ns
+    handles, began_ns = [BulkItem("call", i) for i in range(len(keys))], stage.world.now_ns
     nothing = [None] * len(keys)
     session.submit_many(b.GET, keys, nothing, handles, stage.client.now_ns, "default", None, None)
     stage.client.schedule()

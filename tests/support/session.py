@@ -57,7 +57,9 @@ class Client:
         self.published: list[Publish] = []
         kind = KeyspaceSession if keyspace else Session
         knobs = knobs or Knobs()
-        self.session = kind("c", Subjects(), knobs, 1 << 20, lambda _, done: self.outcomes.extend(done), keyspace)
+        self.session: Session = kind(
+            "c", Subjects(), knobs, 1 << 20, lambda _, done: self.outcomes.extend(done), keyspace
+        )
         self.session.fetch_map(0)
         (asked,) = self.sent()
         self.reply(asked, unshaped((map or shard_map(7)).public()))

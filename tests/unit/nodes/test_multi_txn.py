@@ -13,7 +13,7 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.requests import CheckedTxn, DataRequest
 from bus_kv.protocol.verbs import parse_operations, parse_request
-from bus_kv.routing.pending import Columns
+from bus_kv.routing.pending import Collector, Columns
 from tests.support.state import tokens
 from tests.support.store import Alone
 
@@ -26,11 +26,11 @@ def put(key: bytes, value: bytes, **more: Any) -> dict[str, Any]:
 
 
 def waiting(*transactions: list[dict[str, Any]]) -> Columns:
-    columns = Columns()
+    columns: Columns = Columns()
     for number, operations in enumerate(transactions, 1):
         batch = joined(Batch(bytes([b.DECIDE]), [A], [b"print"]), parse_operations(operations))
         batch = replace(batch, client="t", numbers=[number] * len(batch), indexes=range(len(batch)))
-        assert columns.add_transaction("default", batch, [None] * len(batch), 0)
+        assert columns.add_transaction("default", batch, Collector(print, len(batch)).slots(), 0)
     return columns
 
 

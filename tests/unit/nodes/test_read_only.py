@@ -32,14 +32,14 @@ class Keys:
     def submit(self, part: PendingBatch, now_ns: int) -> None:
         version = self.states.popleft()
         if isinstance(version, BusKVError):
-            for whole, place in part.handles:
-                whole.set_result(place, version)
+            for slot in part.handles:
+                slot.fill(version)
             return
         found, at = version is not None, [1, version or 9]
-        known = {"found": found, "version": at, "shard": "s1"}
-        get = {"found": found, "value": version} | ({"version": at} if found else {})
-        for whole, place in part.handles:
-            whole.set_result(place, known if part.batch.kinds[0] == b.GET_VERSION else get)
+        known: Any = {"found": found, "version": at, "shard": "s1"}
+        get: Any = {"found": found, "value": version} | ({"version": at} if found else {})
+        for slot in part.handles:
+            slot.fill(known if part.batch.kinds[0] == b.GET_VERSION else get)
 
 
 def read(*states: int | BusKVError | None, kind: int = b.GET, version: b.Version | None = None) -> Any:

@@ -73,7 +73,7 @@ def test_the_largest_put_fits_with_a_trace() -> None:
 
 
 def test_a_message_has_room_for_the_traces_of_its_operations() -> None:
-    columns = Columns()
+    columns: Columns = Columns()
     for i in range(3000):
         columns.extend(b.PUT, [b"%08d" % i], [b"v" * 250], [i], "default", 0, ONE)
     count = columns.fitting(3000, SIZES.batch)
