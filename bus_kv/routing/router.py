@@ -505,9 +505,7 @@ class Router(Generic[H]):
             return ShardUnavailable(reason or "the cluster does not answer; is it running?")
         up = members_up(group, map)
         if up < len(group.members) and up < (needed := min_quorums(group, map)[0]):
-            return ShardUnavailable(
-                below_min_quorum(group, map, needed)
-            )  # no primary may serve below its minimum quorum (R13)
+            return ShardUnavailable(below_min_quorum(group, map, needed))  # no primary may serve then (R13)
         if group.state is not GroupState.ACTIVE:
             reason = reason or f"group {id} is {group.state}"
         reason = reason or f"{group.primary}, the primary of group {id}, does not answer"

@@ -124,10 +124,8 @@ def even_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
 
 def _able(group: Group, map: ShardMap, view: ClusterView) -> list[str]:
     """Return the members that may become primary for the sake of balance."""
-    beside = roles.beside_primary(group, map)
-    return [
-        m.node for m in roles.best_candidates(group.members, map, view) if m in beside and not _is_leaving(m.node, map)
-    ]
+    beside, best = roles.beside_primary(group, map), roles.best_candidates(group.members, map, view)
+    return [m.node for m in best if m in beside and not _is_leaving(m.node, map)]
 
 
 def even_node_load(map: ShardMap, view: ClusterView) -> list[Step]:

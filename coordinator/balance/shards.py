@@ -283,27 +283,25 @@ def even_group_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
     return []
 
 
-def _share_bytes(
-    donor: str, recipient: str, gap: float, groups: list[str], map: ShardMap, view: ClusterView
-) -> list[Step]:
+def _share_bytes(donor: str, to: str, gap: float, groups: list[str], map: ShardMap, view: ClusterView) -> list[Step]:
     """Move half of the gap. If that would make the load uneven, move only shards without load."""
     sizes, rates = sizes_of(donor, map, view), rates_of(donor, map, view)
-    others = rates_of(recipient, map, view)
+    others = rates_of(to, map, view)
     if sizes is None or rates is None:
         return [AwaitSizes(donor)]
-    if others is None or view.loads.current(recipient, map) is None:
-        return [AwaitSizes(recipient)]
+    if others is None or view.loads.current(to, map) is None:
+        return [AwaitSizes(to)]
     more, less = sum(rates.values()), sum(others.values())
-    rest = [_rate(id, view) for id in groups if id not in (donor, recipient)]
+    rest = [_rate(id, view) for id in groups if id not in (donor, to)]
     for amounts in (sizes, {id: size for id, size in sizes.items() if not rates[id]}):
-        chosen = select_shards(amounts, gap / 2, recipient, map, view)
+        chosen = select_shards(amounts, gap / 2, to, map, view)
         if isinstance(chosen, Split):
             return [chosen]
         moved = sum([rates[id] for id in chosen])
         after = [more - moved, less + moved, *rest]
         is_even = not is_uneven(max(after), min(after), view.knobs.balance_load_min)
         if _is_worthwhile(chosen, sizes, gap) and (is_even or moved <= max(more - less, 0)):
-            return [MoveShards(chosen, donor, recipient)]
+            return [MoveShards(chosen, donor, to)]
     return []
 
 
@@ -367,13 +365,7 @@ def may_split(shard: Shard, by_load: bool, view: ClusterView) -> bool:
 
 
 def select_shards(
-    amounts: Mapping[str, float],
-    goal: float,
-    recipient: str,
-    map: ShardMap,
-    view: ClusterView,
-    *,
-    by_load: bool = False,
+    amounts: Mapping[str, float], goal: float, to: str, map: ShardMap, view: ClusterView, *, by_load: bool = False
 ) -> tuple[str, ...] | Split:
     """Return shards whose amounts add up to about the goal, or the split that is needed first.
 
@@ -392,7 +384,7 @@ def select_shards(
             chosen += keyspaces[name]
             goal -= totals[name]
         elif totals[name]:
-            rest += _from_the_edge(keyspaces[name], recipient, map)
+            rest += _from_the_edge(keyspaces[name], to, map)
     enough = slack
     for id in rest if goal > slack else ():
         is_too_large = amounts[id] > goal + slack

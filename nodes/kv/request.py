@@ -61,7 +61,7 @@ class Request(Struct):
     """Whether this node has built the batch from validated requests."""
     is_memory_only: bool = False
     """Whether the batch joins independent callers, so that it must not wait for the disk. If it had to, nothing is
-    evaluated: it gets ShardUnavailable, whose detail `cold` lists the such operations. On the wire: `impatient`."""
+    evaluated: it gets ShardUnavailable, whose detail `cold` lists such operations. On the wire: `impatient`."""
 
     may_gather: bool = False
     """Whether these writes at QUORUM come from a gateway's lane, and may wait once for the entry in flight."""

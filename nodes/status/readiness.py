@@ -14,7 +14,7 @@ LAG_OPERATIONS_MAX = 10_000
 
 
 def why_not_ready(id: str, map: ShardMap, beats: Beats, store_trouble: str) -> list[str]:
-    """Return the reasons why node `id` is not ready. `beats` is a heartbeat poll that includes this node."""
+    """Return the reasons why node `id` is not ready. `beats` has the polled heartbeats, including its own."""
     own, known = beats[id], map.nodes.get(id)
     if own.leaving:
         return ["it is stopping"]

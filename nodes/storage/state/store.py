@@ -420,9 +420,7 @@ class StateStore:
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
-            assert file.marks.get(handed.detached_name, disk.Watermark()).last, (
-                "H5: the recipient has the whole detached range"
-            )
+            assert file.marks.get(handed.detached_name, disk.Watermark()).last, "H5: the recipient has all rows"
             ranges -= handed.ranges
             with file.cursor() as cursor:
                 self._taken_clients = {handed.detached_name: clients_of(cursor, file.scopes[handed.detached_name])}
