@@ -123,7 +123,7 @@ class Call:
         return await self.with_client(lambda db: db.admin(verb, fields))
 
 
-def add_command(app: typer.Typer, name: str, body: Command) -> None:
+def add_command(app: typer.Typer, name: str, body: Command, heading: str | None = None) -> None:
     """Register `body` as a command of `app`. Its docstring is the help text."""
 
     def invoke(**arguments: Any) -> None:
@@ -136,7 +136,7 @@ def add_command(app: typer.Typer, name: str, body: Command) -> None:
     invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     invoke.__annotations__ = {p.name: p.annotation for p in parameters}
     invoke.__doc__ = body.__doc__
-    app.command(name)(invoke)
+    app.command(name, rich_help_panel=heading)(invoke)
 
 
 def _shared() -> list[inspect.Parameter]:

@@ -319,6 +319,8 @@ async def test_help():
     helps = (), ("put",), ("shards", "list"), ("serve", "node"), ("serve", "coordinator")
     rans = await asyncio.gather(*(run_module("bus_kv", *words, "--help") for words in helps))
     assert [ran.code for ran in rans] == [0] * len(helps)
+    assert re.search(r"Read and write.*\n\W*get ", rans[0].text)
+    assert "Commands" not in rans[0].text, "a command has no heading"
     assert "bus-kv put lock me --if-absent --ttl 60s" in rans[1].text
     assert "--data" in rans[3].text
     assert "--zone" not in rans[4].text
