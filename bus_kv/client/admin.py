@@ -22,11 +22,11 @@ from bus_kv.protocol.public_map import (
     CreatedKeyspace,
     DeletedKeyspace,
     DeletedShard,
-    PublicKeyspace,
     PublicMap,
     PublicShard,
     ServedGroup,
 )
+from bus_kv.protocol.settings import LIMITS, PublicKeyspace
 from bus_kv.protocol.shard_map import STAGED_PREFIX, majority
 from bus_kv.protocol.status import PAYLOAD_REASON, ClusterStats, Health
 
@@ -98,21 +98,9 @@ class Administration:
         """
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
-        given = {
-            "replication_factor": replication_factor,
-            "consistency": consistency,
-            "policy": policy,
-            "shards": shards,
-            "group": group,
-            "min_copies": min_copies,
-            "history_s": history_s,
-            "default_ttl_ms": default_ttl_ms,
-            "quota_bytes": quota_bytes,
-        }
-        reply = await self.admin(
-            "create_keyspace", fields | {k: v for k, v in given.items() if v is not None}, timeout_s=timeout_s
-        )
-        return shaped(reply, CreatedKeyspace)
+        fields |= _given(replication_factor=replication_factor, consistency=consistency, policy=policy, shards=shards)
+        fields |= _given(group=group, min_copies=min_copies, **_limits_among(locals()))
+        return shaped(await self.admin("create_keyspace", fields, timeout_s=timeout_s), CreatedKeyspace)
 
     async def configure_keyspace(
         self,
@@ -131,11 +119,8 @@ class Administration:
         few seconds old. Raises KeyspaceUnknown.
         """
         check_scope(keyspace, None)
-        limits = {"history_s": history_s, "default_ttl_ms": default_ttl_ms, "quota_bytes": quota_bytes}
-        changes = {name: limit for name, limit in limits.items() if limit is not LEFT_OUT}
-        return shaped(
-            await self.admin("config", {"keyspace": keyspace, **changes}, timeout_s=timeout_s), PublicKeyspace
-        )
+        fields = {"keyspace": keyspace, **_limits_among(locals())}
+        return shaped(await self.admin("config", fields, timeout_s=timeout_s), PublicKeyspace)
 
     async def delete_keyspace(
         self, keyspace: str, *, force: bool = False, timeout_s: float | None = None
@@ -150,44 +135,17 @@ class Administration:
         )
 
     async def stage_keyspace(
-        self,
-        keyspace: str,
-        *,
-        above_epoch: int = 0,
-        split_at: Iterable[Text] = (),
-        replication_factor: int | None = None,
-        consistency: str | None = None,
-        policy: str | None = None,
-        shards: int | None = None,
-        group: str | None = None,
-        min_copies: int | None = None,
-        history_s: int | None = None,
-        default_ttl_ms: int | None = None,
-        quota_bytes: int | None = None,
+        self, keyspace: str, *, above_epoch: int = 0, split_at: Iterable[Text] = (), **settings: Any
     ) -> str:
         """Create a hidden keyspace that `reveal_keyspaces` will name `keyspace`. Return its temporary name.
 
         All writes to it get an epoch above `above_epoch`, which is at most 2,000,000,000. The other arguments are
         those of `create_keyspace`. To abandon it, call `delete_keyspace` with the temporary name.
         """
-        check_scope(keyspace, consistency)
-        name = STAGED_PREFIX + secrets.token_hex(6)
-        fields = {
-            "keyspace": keyspace,
-            "name": name,
-            "above_epoch": above_epoch,
-            "split_at": [*map(as_key, as_many(split_at, "split_at"))],
-            "policy": policy,
-            "replication_factor": replication_factor,
-            "consistency": consistency,
-            "shards": shards,
-            "group": group,
-            "min_copies": min_copies,
-            "history_s": history_s,
-            "default_ttl_ms": default_ttl_ms,
-            "quota_bytes": quota_bytes,
-        }
-        await _repeated(self, "stage_keyspace", {k: v for k, v in fields.items() if v is not None})
+        check_scope(keyspace, settings.get("consistency"))
+        name, bounds = STAGED_PREFIX + secrets.token_hex(6), [*map(as_key, as_many(split_at, "split_at"))]
+        fields = _given(keyspace=keyspace, name=name, above_epoch=above_epoch, split_at=bounds, **settings)
+        await _repeated(self, "stage_keyspace", fields)
         return name
 
     async def reveal_keyspaces(self, staged: Iterable[str], *, replace: bool | Iterable[str] = False) -> list[str]:
@@ -242,6 +200,15 @@ class Administration:
                 "superseded; see `bus-kv shards list`, and move it again"
             )
         return current
+
+
+def _given(**fields: Any) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _limits_among(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the limits that were passed to a method, which must have a parameter for each."""
+    return {name: arguments[name] for name in LIMITS if arguments[name] is not LEFT_OUT}
 
 
 async def _repeated(db: Administration, verb: str, fields: dict[str, Any]) -> dict[str, Any]:

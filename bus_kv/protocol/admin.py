@@ -3,15 +3,14 @@
 The annotation of a field has the words for its refusal: "<field> must be <description>".
 """
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar, get_args, get_origin
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar, get_args, get_origin
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, field, structs
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
-from bus_kv.knobs import REPLICATION_FACTOR_MAX, TTL_MS_MAX
 from bus_kv.protocol.codec import Count, Id, TimeMs, shaped
-from bus_kv.protocol.settings import CLUSTER_SETTINGS, FLAG, between
+from bus_kv.protocol.settings import CLUSTER_SETTINGS, FLAG, KEYSPACE_SETTINGS, LIMITS, Setting, between
 from bus_kv.protocol.shard_map import STAGED_PREFIX
 
 KEYSPACE_CHARS_MAX = 56
@@ -24,7 +23,6 @@ ABOVE_EPOCH_MAX = 2_000_000_000
 
 _CHARS = "letters, digits, '-' and '_'"
 _NEW_KEYSPACE = Meta(max_length=KEYSPACE_CHARS_MAX, description=f"1 to {KEYSPACE_CHARS_MAX} {_CHARS}")
-_LEVEL = Meta(description="one of one, quorum, all")
 _IN_PLAN = Meta(description="as in the plan: see bus-kv recover", extra={"error": PreconditionFailed})
 
 Flag = Annotated[bool, FLAG]
@@ -88,27 +86,26 @@ class DeleteShardRequest(AboutGroup):
     force: Flag = False
 
 
-def _limit(unit: str, lowest: int, highest: int) -> Meta:
-    return Meta(ge=lowest, le=highest, description=f"a whole number of {unit} from {lowest} to {highest}, or none")
-
-
-class KeyspaceSettings(AdminRequest, kw_only=True):
+class SettingsRequest(AdminRequest):
     """An absent setting keeps its value. Null removes a limit."""
 
-    consistency: Annotated[Literal["one", "quorum", "all"], _LEVEL] | UnsetType = UNSET
-    replication_factor: Annotated[int, between(1, REPLICATION_FACTOR_MAX)] | UnsetType = UNSET
-    min_copies: Annotated[int, Meta(description="a whole number; 0 stands for a majority")] | UnsetType = UNSET
-    history_s: Annotated[int, _limit("seconds", 0, TTL_MS_MAX // 1000)] | UnsetType | None = UNSET
-    default_ttl_ms: Annotated[int, _limit("milliseconds", 1, TTL_MS_MAX)] | UnsetType | None = UNSET
-    quota_bytes: Annotated[int, _limit("bytes", 1, 2**53)] | UnsetType | None = UNSET
+    def given(self, names: Iterable[str]) -> dict[str, Any]:
+        return {name: value for name in names if (value := getattr(self, name)) is not UNSET}
+
+
+def _request_for(settings: Mapping[str, tuple[Any, Setting]]) -> type:
+    kinds: dict[str, Any] = {name: Annotated[kind, setting.allowed] for name, (kind, setting) in settings.items()}
+    fields = [(name, kind | None if name in LIMITS else kind, UNSET) for name, kind in kinds.items()]
+    return defstruct("Fields", fields, bases=(SettingsRequest,), kw_only=True)
 
 
 # mypy cannot see fields that are computed.
 if TYPE_CHECKING:
-    _AllSettings = KeyspaceSettings
+    _KeyspaceSettings = SettingsRequest
+    _AllSettings = SettingsRequest
 else:
-    _CLUSTER = [(name, Annotated[kind, setting.allowed], UNSET) for name, (kind, setting) in CLUSTER_SETTINGS.items()]
-    _AllSettings = defstruct("_AllSettings", _CLUSTER, bases=(KeyspaceSettings,))
+    _KeyspaceSettings = _request_for(KEYSPACE_SETTINGS)
+    _AllSettings = _request_for(CLUSTER_SETTINGS | KEYSPACE_SETTINGS)
 
 
 class ConfigRequest(_AllSettings):
@@ -117,7 +114,7 @@ class ConfigRequest(_AllSettings):
     keyspace: KeyspaceName = "default"
 
 
-class CreateKeyspaceRequest(KeyspaceSettings):
+class CreateKeyspaceRequest(_KeyspaceSettings):
     keyspace: Annotated[Id, _NEW_KEYSPACE]
     policy: Annotated[Literal["range", "hash"], Meta(description="range or hash")] = "range"
     split_at: Annotated[list[bytes], Meta(description="a list of keys")] | None = None

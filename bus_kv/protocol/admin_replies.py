@@ -5,6 +5,7 @@ from typing import Literal
 from msgspec import UNSET, Struct, UnsetType, field
 
 from bus_kv.protocol.public_map import PublicShard
+from bus_kv.protocol.settings import PublicKeyspace
 
 StepKind = Literal["split", "group", "shards", "replica", "primary", "factor", "count"]
 
@@ -96,14 +97,7 @@ class LastBackups(Struct):
     """The time of the last completed backup of each keyspace that has one, in milliseconds since 1970."""
 
 
-class KeyspaceAtCut(Struct, kw_only=True, omit_defaults=True):
-    policy: Literal["range", "hash"]
-    replication_factor: int
-    consistency: Literal["one", "quorum", "all"]
-    min_copies: int | None = None
-    history_s: int | None = None
-    default_ttl_ms: int | None = None
-    quota_bytes: int | None = None
+class KeyspaceAtCut(PublicKeyspace, kw_only=True):
     shards: int
     split_at: list[bytes]
     """The bounds that an operator has set."""

@@ -3,45 +3,17 @@
 Fields are in wire order. A field that has its default is absent on the wire. Readers ignore unknown fields.
 """
 
-from typing import Literal, TypedDict
+from typing import Literal
 
 from msgspec import Struct
 
 from bus_kv.protocol.autoscaling import Autoscaling
-from bus_kv.protocol.codec import Count, Id, shaped
+from bus_kv.protocol.codec import Count, Id
+from bus_kv.protocol.settings import PublicKeyspace
 
 ShardStatus = Literal["active", "recovering", "frozen"]
 GroupStatus = Literal["active", "recovering"]
 NodeStatus = Literal["up", "down", "draining", "drained"]
-
-
-class PublicKeyspace(Struct, omit_defaults=True):
-    """The settings of a keyspace. `min_copies` is None if QUORUM needs a majority of the replication factor.
-
-    The last three are its limits, or None: see `Administration.configure_keyspace`.
-    """
-
-    policy: str
-    replication_factor: int
-    consistency: str
-    min_copies: int | None = None
-    history_s: int | None = None
-    default_ttl_ms: int | None = None
-    quota_bytes: int | None = None
-
-
-class KeyspaceLimits(TypedDict):
-    history_s: int | None
-    default_ttl_ms: int | None
-    quota_bytes: int | None
-
-
-LIMITS = tuple(KeyspaceLimits.__annotations__)
-
-
-def limits_of(settings: object) -> KeyspaceLimits:
-    """Return the limits in any record of a keyspace's settings, as keyword arguments for another."""
-    return shaped({name: getattr(settings, name) for name in LIMITS}, KeyspaceLimits)
 
 
 class PublicGroup(Struct, omit_defaults=True):
@@ -143,17 +115,10 @@ class ServedGroup(Struct):
     learners: list[str]
 
 
-class CreatedKeyspace(Struct, omit_defaults=True, kw_only=True):
+class CreatedKeyspace(PublicKeyspace, kw_only=True):
     """The settings of a new keyspace, and the ids of its shards."""
 
     keyspace: str
-    policy: str
-    replication_factor: int
-    consistency: str
-    min_copies: int | None = None
-    history_s: int | None = None
-    default_ttl_ms: int | None = None
-    quota_bytes: int | None = None
     shards: list[str]
 
 

@@ -1,16 +1,25 @@
-"""The settings of a cluster. The verb `config`, the command line and the reference all follow from `Settings`."""
+"""The settings of a cluster and of a keyspace. The admin verbs, the command line and the reference follow from them."""
 
-from dataclasses import asdict, dataclass, fields
-from typing import Annotated, NamedTuple, get_args
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+from types import UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
+from bus_kv.knobs import REPLICATION_FACTOR_MAX, TTL_MS_MAX
 from bus_kv.protocol.autoscaling import NODES_MAX, RANGE_PATTERN
+from bus_kv.protocol.codec import Count
 
 GROUPS_MAX = 64
 ROUND_TRIP_MS_MAX = 250
 PRIMARY_ZONES_MAX = 16
 FLAG = Meta(description="true or false")
+
+Policy = Annotated[str, Meta(pattern=r"^(range|hash)\Z")]
+Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
+_LEVEL = Meta(pattern=r"^(one|quorum|all)\Z", description="one of one, quorum, all")
+LevelName = Annotated[str, Meta(pattern=_LEVEL.pattern)]
 
 
 def between(least: float, greatest: int) -> Meta:
@@ -23,6 +32,8 @@ class Setting(NamedTuple):
     allowed: Meta
     """What an operator may set. The bounds of the stored value may be wider, because a knob may have given it."""
     help: str
+    values: str = ""
+    """How the help describes the values, if their type does not."""
 
 
 _POSITIVE, _LIMIT = Meta(gt=0, le=10**6), Meta(ge=0, le=10**9)
@@ -101,6 +112,7 @@ class Settings:
             _ZONES,
             "the zones for primaries, best first, such as eu,us. Each primary moves to the best zone in which its "
             "group has a healthy member, even if auto_balance is off, but not if auto_failover is.",
+            "a list, or none",
         ),
     ] = ()
     autoscale: Annotated[
@@ -109,6 +121,7 @@ class Settings:
             Meta(pattern=RANGE_PATTERN, description=f"the least and the most nodes, up to {NODES_MAX}, such as 3:9"),
             "the least and the most nodes, such as 3:9. The coordinator then says how many nodes it wants, and drains "
             "a node before it wants one less. An autoscaler has to start and stop them.",
+            "LEAST:MOST, or none",
         ),
     ] = ""
 
@@ -117,6 +130,86 @@ class Settings:
         return {**asdict(self), "primary_zones": [*self.primary_zones]}
 
 
-CLUSTER_SETTINGS: dict[str, tuple[type, Setting]] = {
-    field.name: (get_args(field.type)[0], get_args(field.type)[-1]) for field in fields(Settings)
-}
+def _limit(unit: str, least: int, greatest: int, help: str) -> Setting:
+    description = f"a whole number of {unit} from {least} to {greatest}, or none"
+    return Setting(Meta(ge=least, le=greatest, description=description), help, f"{unit}, or none")
+
+
+class KeyspaceLimits(Struct, kw_only=True):
+    """The optional part of `KeyspaceSettings`. msgspec encodes keyword-only fields after the others of a subclass."""
+
+    history_s: Annotated[
+        Count | None,
+        _limit(
+            "seconds",
+            0,
+            TTL_MS_MAX // 1000,
+            "how long history is kept, instead of the nodes' oplog_keep_s. Watches need a minute, so that much is kept "
+            "even with 0.",
+        ),
+    ] = None
+    default_ttl_ms: Annotated[
+        Annotated[int, Meta(gt=0, le=TTL_MS_MAX)] | None,
+        _limit("milliseconds", 1, TTL_MS_MAX, "the TTL of later writes that name none."),
+    ] = None
+    quota_bytes: Annotated[
+        Annotated[int, Meta(gt=0)] | None,
+        _limit("bytes", 1, 2**53, "above this size of keys and values, writes that grow it fail with QUOTA_EXCEEDED."),
+    ] = None
+
+    def limits(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in LIMITS}
+
+
+class KeyspaceSettings(KeyspaceLimits):
+    """The settings of a keyspace. Its records in the map, in replies, in a dump and in a backup are subclasses."""
+
+    policy: Policy
+    replication_factor: Annotated[
+        Factor,
+        Setting(
+            between(1, REPLICATION_FACTOR_MAX),
+            "replicas per key. Members are added or removed one at a time; see bus-kv groups list. A keyspace that "
+            "shares its group moves to a group with the new factor. Requests at quorum are refused until a majority of "
+            "the new factor has the data; to avoid that, set min_copies until the copy is complete.",
+            f"1 to {REPLICATION_FACTOR_MAX}",
+        ),
+    ]
+    consistency: Annotated[
+        LevelName,
+        Setting(_LEVEL, "the default level of requests. Running clients pick up the change.", "one, quorum, all"),
+    ]
+
+    def settings(self) -> dict[str, Any]:
+        """Return the fields of this class, as keyword arguments for another subclass."""
+        return {name: getattr(self, name) for name in KeyspaceSettings.__struct_fields__}
+
+
+class PublicKeyspace(KeyspaceSettings, omit_defaults=True):
+    """The settings as clients see them. Dumps and backups omit `min_copies`, because it depends on the cluster."""
+
+    min_copies: Annotated[
+        Factor | None,
+        Setting(
+            Meta(description="a whole number; 0 stands for a majority"),
+            "the disks that a request at quorum needs. The default, 0, means a majority of the replication factor. "
+            "With fewer, a keyspace serves through more failures, but the loss of a minority can lose its writes.",
+        ),
+    ] = None
+
+
+def _declared(owner: type, order: Iterable[str]) -> dict[str, tuple[Any, Setting]]:
+    """Return the fields that an operator can change, each with its type (without bounds and None) and its `Setting`."""
+    hints, declared = get_type_hints(owner, include_extras=True), {}
+    for name in order:
+        kind, *_, setting = get_args(hints[name])
+        while get_origin(kind) in (Annotated, Union, UnionType):
+            kind = get_args(kind)[0]
+        if isinstance(setting, Setting):
+            declared[name] = kind, setting
+    return declared
+
+
+CLUSTER_SETTINGS = _declared(Settings, Settings.__annotations__)
+KEYSPACE_SETTINGS = _declared(PublicKeyspace, ("consistency", *PublicKeyspace.__struct_fields__))
+LIMITS = KeyspaceLimits.__struct_fields__

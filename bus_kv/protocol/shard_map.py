@@ -22,19 +22,17 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
-from bus_kv.knobs import MILLISECOND_NS, REPLICATION_FACTOR_MAX, TTL_MS_MAX, Knobs
+from bus_kv.knobs import MILLISECOND_NS, REPLICATION_FACTOR_MAX, Knobs
 from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped, unshaped
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
-from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap, PublicNode, PublicShard, PublicStaging
+from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicNode, PublicShard, PublicStaging
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
-from bus_kv.protocol.settings import Settings
+from bus_kv.protocol.settings import Factor, KeyspaceSettings, LevelName, Policy, PublicKeyspace, Settings
 
 T = TypeVar("T")
 
-Policy = Annotated[str, Meta(pattern=r"^(range|hash)\Z")]
 KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
-Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
 
 STAGED_PREFIX = "_staged-"
 """Reserved for the temporary names of staged keyspaces."""
@@ -236,11 +234,10 @@ class Staging:
     """Whether the logs have lost the replaced keyspaces, and `above_epoch` covers all writes to them."""
 
 
-@dataclass(frozen=True, slots=True)
-class Keyspace:
+class Keyspace(KeyspaceSettings, frozen=True):  # type: ignore[misc]  # msgspec allows a frozen subclass
     policy: Policy = "range"
     replication_factor: Factor = 3
-    consistency: Annotated[str, Meta(pattern=r"^(one|quorum|all)\Z")] = "quorum"
+    consistency: LevelName = "quorum"
     number: KeyspaceNumber = 1
     """Determines the prefix of the keyspace's tokens. The first `default` has number 1."""
     is_deleted: bool = False
@@ -252,10 +249,6 @@ class Keyspace:
     """True if a restore has created it."""
     min_copies: Factor | None = None
     """An operator's lower minimum quorum."""
-    history_s: Count | None = None
-    default_ttl_ms: Annotated[int, Meta(gt=0, le=TTL_MS_MAX)] | None = None
-    quota_bytes: Annotated[int, Meta(gt=0)] | None = None
-    """The limits (nodes/kv/DESIGN.md)."""
 
     @property
     def min_quorum(self) -> int:
@@ -270,8 +263,7 @@ class Keyspace:
         return self.prefix + position_of(self.policy, key)
 
     def public(self) -> PublicKeyspace:
-        limits = self.history_s, self.default_ttl_ms, self.quota_bytes
-        return PublicKeyspace(self.policy, self.replication_factor, self.consistency, self.min_copies, *limits)
+        return PublicKeyspace(**self.settings(), min_copies=self.min_copies)
 
 
 def _grouped(pairs: Iterable[tuple[T, Shard]]) -> dict[T, list[Shard]]:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from msgspec import UNSET
+from msgspec import structs
 
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
-from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, KeyspaceSettings
+from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, SettingsRequest
 from bus_kv.protocol.autoscaling import node_range, place_of
 from bus_kv.protocol.batch import check_keys
-from bus_kv.protocol.public_map import LIMITS
 from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.protocol.settings import KEYSPACE_SETTINGS
 from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap, majority
 
 
@@ -46,20 +44,18 @@ def named_member(field: str, node: str | None, group: Group) -> str:
     return node
 
 
-def keyspace_settings(request: KeyspaceSettings, now: Keyspace, map: ShardMap) -> Keyspace:
+def keyspace_settings(request: SettingsRequest, now: Keyspace, map: ShardMap) -> Keyspace:
     """Apply the settings in a request. A new factor is refused if the nodes of the map could not serve it."""
-    factor, nodes = request.replication_factor or now.replication_factor, len(map.nodes)
-    wanted = replace(now, replication_factor=factor, consistency=request.consistency or now.consistency)
-    if request.min_copies is not UNSET:
-        if not 0 <= request.min_copies <= majority(factor):
-            raise MalformedRequest(
-                f"min_copies must be a whole number up to {majority(factor)}, a majority of the replication "
-                "factor; 0 restores that majority"
-            )
-        wanted = replace(wanted, min_copies=request.min_copies or None)
-    for name in LIMITS:
-        if (limit := getattr(request, name)) is not UNSET:
-            wanted = replace(wanted, **{name: limit})
+    given = request.given(KEYSPACE_SETTINGS)
+    factor, nodes = given.get("replication_factor", now.replication_factor), len(map.nodes)
+    if not 0 <= given.get("min_copies", 0) <= majority(factor):
+        raise MalformedRequest(
+            f"min_copies must be a whole number up to {majority(factor)}, a majority of the replication "
+            "factor; 0 restores that majority"
+        )
+    if given.get("min_copies") == 0:
+        given["min_copies"] = None
+    wanted = structs.replace(now, **given)
     if factor > now.replication_factor and wanted.min_quorum > max(now.min_quorum, nodes):
         raise PreconditionFailed(
             f"with replication_factor {factor}, QUORUM needs {wanted.min_quorum} nodes, and the cluster has "

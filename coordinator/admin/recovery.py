@@ -13,7 +13,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
@@ -123,7 +123,7 @@ def restored_map(old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Call
     return replace(
         newest,
         shards=newest.shards | {s.id: replace(s, state=ShardState.OK, since=0) for s in deleted},
-        keyspaces={name: replace(k, is_deleted=False) for name, k in newest.keyspaces.items()},
+        keyspaces={name: structs.replace(k, is_deleted=False) for name, k in newest.keyspaces.items()},
         map_version=max(versions) + VERSIONS_SKIPPED,
         last_epoch=last_epoch,
         groups={id: replace(group, reconcile="log") for id, group in groups.items()},
@@ -292,7 +292,7 @@ def _with_keyspace_of(token: bytes, group: Group, map: ShardMap) -> tuple[str, S
     number, policy = keyspace_in(token)
     for name, keyspace in map.keyspaces.items():
         if keyspace.prefix == token[:PREFIX_BYTES]:
-            kept = replace(keyspace, is_deleted=False)
+            kept = structs.replace(keyspace, is_deleted=False)
             return name, replace(map, keyspaces={**map.keyspaces, name: kept})
     former = [w.keyspace for w in map.was if w.number == number and w.keyspace not in map.keyspaces]
     name = former[0] if former else f"restored-{number}"

@@ -35,7 +35,7 @@ from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
 from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
-from bus_kv.protocol.public_map import CreatedKeyspace, DeletedKeyspace, DeletedShard, ServedGroup
+from bus_kv.protocol.public_map import DeletedKeyspace, DeletedShard, ServedGroup
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import CLUSTER_SETTINGS
 from bus_kv.protocol.shard_map import GroupState, Keyspace, NodeState, Shard, ShardMap, settings_of
@@ -381,7 +381,7 @@ class Admin:
 
     def _config(self, request: admin.ConfigRequest, map: ShardMap) -> Check:
         name = request.keyspace
-        given = {setting: value for setting in CLUSTER_SETTINGS if (value := getattr(request, setting)) is not UNSET}
+        given = request.given(CLUSTER_SETTINGS)
         fields.check_primary_zones(given.get("primary_zones", ()))
         fields.check_autoscale(given.get("autoscale", ""), map)
 
@@ -428,7 +428,7 @@ class Admin:
                 )
             if any(shard.state is not shard_map.ShardState.OK for shard in shards):
                 return None
-            return CreatedKeyspace(keyspace=name, **unshaped(keyspace.public()), shards=[shard.id for shard in shards])
+            return {"keyspace": name, **unshaped(keyspace.public()), "shards": [shard.id for shard in shards]}
 
         def exists(map: ShardMap) -> bool:
             return name in map.keyspaces and not map.keyspaces[name].is_deleted

@@ -13,6 +13,8 @@ from functools import partial
 from itertools import count, islice, pairwise
 from zlib import crc32
 
+from msgspec import structs
+
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
@@ -80,7 +82,7 @@ def with_keyspace(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView,
     number = max(former, default=1 if name == "default" else max(old.last_epoch, 1) + 1)
     # The writer of a map and the incarnations of disks are random.
     identity = crc32(" ".join([old.writer, *[n.incarnation for n in old.nodes.values()]]).encode())
-    keyspace = replace(new.settings, number=number, identity=identity)
+    keyspace = structs.replace(new.settings, number=number, identity=identity)
     map = replace(
         old,
         keyspaces={**old.keyspaces, name: keyspace},
@@ -378,7 +380,7 @@ class Deletion:
             map = with_shards(shards, map, **AT_REST | deleted)
         keyspace = map.keyspaces.get(self._keyspace)
         if keyspace is not None and not keyspace.is_deleted:
-            map = replace(map, keyspaces={**map.keyspaces, self._keyspace: replace(keyspace, is_deleted=True)})
+            map = replace(map, keyspaces={**map.keyspaces, self._keyspace: structs.replace(keyspace, is_deleted=True)})
         for id in self._given_up(map):
             # A recipient may have the only copy of a moving shard, so it goes only if the operator names it.
             may_go = id == self._group or id not in map.moving

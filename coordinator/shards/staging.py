@@ -12,6 +12,8 @@ from dataclasses import replace
 from typing import Any
 from zlib import crc32
 
+from msgspec import structs
+
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest, PreconditionFailed
 from bus_kv.protocol.admin import ABOVE_EPOCH_MAX, StageKeyspaceRequest
 from bus_kv.protocol.ranges import Ranges, token_range
@@ -41,7 +43,7 @@ def with_staged(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, n
     map = with_keyspace(name, new, raised, view, nonce)
     if map is raised:
         return old
-    keyspace = replace(map.keyspaces[name], identity=crc32(name.encode()))
+    keyspace = structs.replace(map.keyspaces[name], identity=crc32(name.encode()))
     return replace(map, keyspaces=map.keyspaces | {name: keyspace})
 
 
@@ -118,7 +120,7 @@ def _advanced(names: list[str], map: ShardMap, view: ClusterView) -> ShardMap:
     gone, unused = {shard.id for shard in old}, {*targets, *targets.values()}
     keyspaces = {name: k for name, k in map.keyspaces.items() if name not in unused}
     for name, to in targets.items():
-        keyspaces[to] = replace(map.keyspaces[name], staging=None, is_restored=True)
+        keyspaces[to] = structs.replace(map.keyspaces[name], staging=None, is_restored=True)
     shards = {id: shard for id, shard in map.shards.items() if id not in gone}
     shards |= {shard.id: replace(shard, keyspace=targets[shard.keyspace]) for shard in new}
     return replace(
@@ -153,5 +155,7 @@ def _groups(shards: list[Shard]) -> set[str]:
 
 
 def _with_staging(names: list[str], map: ShardMap, **fields: Any) -> ShardMap:
-    changed = {name: replace(map.keyspaces[name], staging=replace(map.staged[name], **fields)) for name in names}
+    changed = {
+        name: structs.replace(map.keyspaces[name], staging=replace(map.staged[name], **fields)) for name in names
+    }
     return replace(map, keyspaces=map.keyspaces | changed)

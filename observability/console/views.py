@@ -11,7 +11,7 @@ from bus_kv.core.operations import operations_in, progress_in
 from bus_kv.core.samples import NatsPeer
 from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.messages.events import ClusterOperation
-from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode, limits_of
+from bus_kv.protocol.public_map import NodeStatus, PublicGroup, PublicMap, PublicNode
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.status import ClusterStats
 from bus_kv.tools.cli.output import picked
@@ -127,7 +127,7 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
         "keys": stats.keys if stats else None,
         "bytes": stats.bytes if stats else None,
         "keyspaces": map.visible_keyspaces,
-        "limits": [{"name": n, "bytes": sizes.get(n), **limits_of(map.keyspaces[n])} for n in map.visible_keyspaces],
+        "limits": [{"name": n, "bytes": sizes.get(n), **map.keyspaces[n].limits()} for n in map.visible_keyspaces],
         "operations": [*operations_in(map, progress_in(reports.values()))],
         "backlogs": monitor.backlogs,
         "takeovers": sorted(failovers, key=lambda failover: -failover["time_ms"]),

@@ -7,6 +7,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from msgspec import structs
+
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
@@ -64,7 +66,7 @@ class World:
         ranges = enumerate(zip([b"", *bounds], [*bounds, None], strict=True))
         new = [a_shard(f"{name}_{i}", start, end, keyspace=name) for i, (start, end) in ranges]
         self.map = map.changed(
-            keyspaces={**map.keyspaces, name: replace(known, replication_factor=factor)},
+            keyspaces={**map.keyspaces, name: structs.replace(known, replication_factor=factor)},
             shards=map.shards | {s.id: s for s in new if name not in map.keyspaces},
         )
 

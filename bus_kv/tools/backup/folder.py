@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 import pyarrow as pa
@@ -24,6 +24,7 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from bus_kv.protocol.codec import Count, Id, TimeMs
+from bus_kv.protocol.settings import KeyspaceSettings
 from bus_kv.runtime.files import sync_directory
 
 LAYOUT = 1
@@ -94,13 +95,7 @@ class Chain:
     change_bytes: Count
 
 
-@dataclass(frozen=True, slots=True)
-class Saved:
-    """What one backup has of one keyspace."""
-
-    policy: Literal["range", "hash"]
-    replication_factor: int
-    consistency: Literal["one", "quorum", "all"]
+class _SavedState(KeyspaceSettings):
     shards: Count
     split_at: list[bytes]
     """The bounds that an operator has set in a range keyspace."""
@@ -112,10 +107,12 @@ class Saved:
     base: str
     """The full backup at the start of the chain."""
     chain: Chain
-    history_s: int | None = None
-    default_ttl_ms: int | None = None
-    quota_bytes: int | None = None
-    history: list[DataFile] = field(default_factory=list)
+
+
+class Saved(_SavedState, kw_only=True):
+    """What one backup has of one keyspace. `history` is keyword-only, so a manifest has it after the limits."""
+
+    history: list[DataFile] = msgspec.field(default_factory=list)
     """Of a full backup: the changes between `Manifest.follows` and its export. A restore does not need them."""
 
 

@@ -13,7 +13,6 @@ from bus_kv.client.admin import min_copies_for
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS
-from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.watch import Cursor
 from bus_kv.tools.backup.fill import fill, importable, patiently
 from bus_kv.tools.backup.folder import Folder, Manifest
@@ -65,12 +64,12 @@ async def restore(
                 target,
                 above_epoch=above_epoch,
                 policy=saved.policy,
-                consistency=saved.consistency,
                 replication_factor=saved.replication_factor,
+                consistency=saved.consistency,
                 split_at=saved.split_at,
                 shards=max(saved.shards, 1) if saved.policy == "hash" else None,
                 min_copies=min_copies_for(saved.replication_factor, map),
-                **limits_of(saved),
+                **saved.limits(),
             )
             staged[name] = asyncio.ensure_future(staging)
             await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name

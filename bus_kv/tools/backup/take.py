@@ -20,7 +20,6 @@ from bus_kv.knobs import SCAN_LIMIT_MAX
 from bus_kv.protocol.admin_replies import TakenCut
 from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.public_map import limits_of
 from bus_kv.protocol.ranges import keyspace_in, position_of
 from bus_kv.protocol.watch import BEGINNING, Cursor, cut, joined, point_at
 from bus_kv.runtime.clock import time_text
@@ -359,9 +358,7 @@ class Backup:
             previous, base, old = self._previous.id, stream.continues.base, stream.continues.chain
             chain = Chain(old.backups + 1, old.full_bytes, old.change_bytes + size)
         return Saved(
-            policy=at_cut.policy,
-            replication_factor=at_cut.replication_factor,
-            consistency=at_cut.consistency,
+            **at_cut.settings(),
             shards=at_cut.shards,
             split_at=at_cut.split_at,
             cursor=at_cut.cursor,
@@ -370,7 +367,6 @@ class Backup:
             base=base,
             chain=chain,
             history=stream.history.written,
-            **limits_of(at_cut),
         )
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import textwrap
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_origin
 
 import typer
 
@@ -13,14 +14,13 @@ from bus_kv.client.admin import drained, merge, move, rebalance
 from bus_kv.client.client import Client
 from bus_kv.errors import KeyspaceUnknown, ShardUnknown
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.admin import KeyspaceSettings
 from bus_kv.protocol.admin_replies import RebalancePlan, RebalanceStep, SplitShards, StepKind
 from bus_kv.protocol.codec import shaped, unshaped
-from bus_kv.protocol.public_map import LIMITS, DeletedKeyspace, DeletedShard, PublicMap, ServedGroup, limits_of
-from bus_kv.protocol.settings import CLUSTER_SETTINGS
+from bus_kv.protocol.public_map import DeletedKeyspace, DeletedShard, PublicMap, ServedGroup
+from bus_kv.protocol.settings import CLUSTER_SETTINGS, KEYSPACE_SETTINGS, LIMITS
 from bus_kv.protocol.shard_map import ShardMap, majority, settings_of
 from bus_kv.tools.cli.cluster import map_and_stats, map_to_show
-from bus_kv.tools.cli.command import Call
+from bus_kv.tools.cli.command import Call, Command
 from bus_kv.tools.cli.data import Level
 from bus_kv.tools.cli.output import bound_text, ids_text
 from bus_kv.tools.cli.progress import watched
@@ -30,12 +30,11 @@ ShardOrGroup = Annotated[str, typer.Argument(metavar="SHARD", help="shard id or 
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="node id", show_default=False)]
 Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace name")]
 
-_KEYSPACE_SETTINGS = KeyspaceSettings.__struct_fields__
-_SETTINGS = (*_KEYSPACE_SETTINGS, *CLUSTER_SETTINGS)
+_SETTINGS = KEYSPACE_SETTINGS | CLUSTER_SETTINGS
 if TYPE_CHECKING:
     SettingName = str
 else:
-    SettingName = StrEnum("SettingName", _SETTINGS)  # for typer, which lists and checks the choices
+    SettingName = StrEnum("SettingName", [*_SETTINGS])  # for typer, which lists and checks the choices
 
 
 # ---- nodes ----
@@ -131,21 +130,11 @@ async def config_set(
 
     Keyspace settings:
 
-    - consistency (one, quorum, all): the default level of requests. Running clients pick up the change.
-    - replication_factor (1 to 7): members are added or removed one at a time; see bus-kv groups list. A keyspace
-      that shares its group moves to a group with the new factor. Requests at quorum are refused until a majority of
-      the new factor has the data; to avoid that, set min_copies until the copy is complete.
-    - min_copies: the disks that a request at quorum needs. The default, 0, means a majority of the replication
-      factor. With fewer, a keyspace serves through more failures, but the loss of a minority can lose its writes.
-    - history_s (seconds, or none): how long history is kept, instead of the nodes' oplog_keep_s. Watches need a
-      minute, so that much is kept even with 0.
-    - default_ttl_ms (milliseconds, or none): the TTL of later writes that name none.
-    - quota_bytes (bytes of keys and values, or none): above it, writes that grow the keyspace fail with
-      QUOTA_EXCEEDED.
+    {keyspace}
 
     Cluster settings:
 
-    {cluster settings}
+    {cluster}
 
     Examples:
 
@@ -157,7 +146,7 @@ async def config_set(
     """
     settings = await call.admin("config", {"keyspace": keyspace, str(name): _parse_setting(name, value)})
     call.out.document(settings)
-    owner = f"keyspace {keyspace}" if name in _KEYSPACE_SETTINGS else "the cluster"
+    owner = f"keyspace {keyspace}" if name in KEYSPACE_SETTINGS else "the cluster"
     call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
     if name == "primary_zones" and settings[name]:
         await _warn_of_empty_zones(call, settings[name])
@@ -172,22 +161,21 @@ async def _warn_of_empty_zones(call: Call, zones: list[str]) -> None:
 
 
 def _setting_help(name: str) -> str:
-    (kind, setting), default = CLUSTER_SETTINGS[name], getattr(settings_of(ShardMap(), Knobs()), name)
-    values = " (on, off)" if kind is bool else f" (default {default:g})" if default else ""
-    values = " (a list, or none)" if get_origin(kind) is tuple else " (LEAST:MOST, or none)" if kind is str else values
-    line = f"- {name}{values}: {setting.help}"
-    return textwrap.fill(line, 116, initial_indent=" " * 4, subsequent_indent=" " * 6)
+    (kind, setting), default = _SETTINGS[name], getattr(settings_of(ShardMap(), Knobs()), name, None)
+    values = setting.values or ("on, off" if kind is bool else f"default {default:g}" if default else "")
+    line = f"- {name} ({values}): {setting.help}" if values else f"- {name}: {setting.help}"
+    return textwrap.fill(line, 112, subsequent_indent="  ")
 
 
-config_set.__doc__ = str(config_set.__doc__).replace(
-    "    {cluster settings}", "\n".join(map(_setting_help, CLUSTER_SETTINGS))
+config_set.__doc__ = str(inspect.getdoc(config_set)).format(
+    keyspace="\n".join(map(_setting_help, KEYSPACE_SETTINGS)), cluster="\n".join(map(_setting_help, CLUSTER_SETTINGS))
 )
 
 
 def _parse_setting(name: str, text: str) -> str | float | bool | list[str] | None:
     if name in LIMITS and text == "none":
         return None
-    kind = CLUSTER_SETTINGS[name][0] if name in CLUSTER_SETTINGS else int
+    kind = _SETTINGS[name][0]
     if name == "consistency":
         if text not in [*Level]:
             raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
@@ -449,11 +437,23 @@ async def keyspaces_list(call: Call) -> None:
         )
         title = f"{name} (staged for {staged.target})" if staged else name
         row = [title, settings.policy, settings.replication_factor, settings.consistency, len(shards), sizes[name]]
-        rows.append([*row, *limits_of(settings).values()])
+        rows.append([*row, *settings.limits().values()])
     call.out.document({"keyspaces": keyspaces})
     call.out.table(["keyspace", "policy", "replication_factor", "consistency", "shards", "bytes", *LIMITS], rows)
 
 
+def _with_setting_options(command: Command) -> Command:
+    """Replace a command's `**settings` by an option for each setting of a keyspace."""
+    *parameters, rest = inspect.signature(command, eval_str=True).parameters.values()
+    for name, (kind, setting) in KEYSPACE_SETTINGS.items():
+        values = Literal["one", "quorum", "all"] if name == "consistency" else kind
+        option = Annotated[values | None, typer.Option(help=setting.help.partition(". ")[0].rstrip("."))]  # type: ignore[valid-type]
+        parameters.append(inspect.Parameter(name, rest.KEYWORD_ONLY, default=None, annotation=option))
+    command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    return command
+
+
+@_with_setting_options
 async def keyspaces_create(
     call: Call,
     name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)],
@@ -462,13 +462,8 @@ async def keyspaces_create(
     ] = None,
     policy: Annotated[Policy, typer.Option(help="range keeps keys in order; hash spreads them evenly")] = Policy.RANGE,
     shards: Annotated[int | None, typer.Option(help="initial number of shards of a hash keyspace")] = None,
-    replication_factor: Annotated[int | None, typer.Option(help="replicas per key")] = None,
-    min_copies: Annotated[int | None, typer.Option(help="disks that quorum needs, if fewer than a majority")] = None,
-    consistency: Annotated[Level | None, typer.Option(help="default level of requests")] = None,
-    history_s: Annotated[int | None, typer.Option(help="seconds of history, instead of the cluster's")] = None,
-    default_ttl_ms: Annotated[int | None, typer.Option(help="TTL of writes that name none")] = None,
-    quota_bytes: Annotated[int | None, typer.Option(help="size above which the keyspace cannot grow")] = None,
     group: InGroup = None,
+    **settings: Any,
 ) -> None:
     """Create a keyspace. Its keys are independent of the keys in other keyspaces.
 
@@ -483,20 +478,10 @@ async def keyspaces_create(
     """
     created = await call.with_client(
         lambda db: db.create_keyspace(
-            name,
-            split_at=sorted(split_at or []),
-            replication_factor=replication_factor,
-            consistency=consistency and str(consistency),
-            policy=str(policy),
-            shards=shards,
-            group=group,
-            min_copies=min_copies,
-            history_s=history_s,
-            default_ttl_ms=default_ttl_ms,
-            quota_bytes=quota_bytes,
+            name, split_at=sorted(split_at or []), policy=str(policy), shards=shards, group=group, **settings
         )
     )
-    call.out.document(created)
+    call.out.document({"keyspace": name} | unshaped(created))
     call.out.line(f"created keyspace {name} with shards {ids_text(created.shards)}")
 
 

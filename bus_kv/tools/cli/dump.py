@@ -19,9 +19,9 @@ from bus_kv.client.client import Client
 from bus_kv.client.queries import SCAN, pages
 from bus_kv.errors import BusKVError, Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX
-from bus_kv.protocol.codec import shaped, unshaped
-from bus_kv.protocol.public_map import KeyspaceLimits, limits_of
+from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.requests import given
+from bus_kv.protocol.settings import KeyspaceLimits, KeyspaceSettings
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import PATIENT, Call, UsageError, file_failure, in_thread, stop_on_sigterm
@@ -115,13 +115,7 @@ async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | 
     with backup.opened(location) as folder:
         manifest = await in_thread(lambda: folder.find(backup.moment(at)))
         files = await in_thread(lambda: chains(folder, manifest, names))
-        keyspaces = {
-            name: DumpedKeyspace(
-                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None, **limits_of(s)
-            )
-            for name, s in manifest.keyspaces.items()
-            if name in files
-        }
+        keyspaces = {name: _dumped(saved, saved.shards) for name, saved in manifest.keyspaces.items() if name in files}
         estimate = sum(file.rows for chain in files.values() for file in chain)
         await write_dump(call, writer, Contents(keyspaces, estimate), rows())
 
@@ -133,12 +127,14 @@ async def _contents(db: Client, names: list[str] | None) -> Contents:
     for name in names or map.visible_keyspaces:
         if name not in map.keyspaces:
             raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
-        known = map.keyspaces[name]
-        count = shards[name] if known.policy == "hash" else None
-        keyspaces[name] = shaped(unshaped(known) | {"shards": count}, DumpedKeyspace)
+        keyspaces[name] = _dumped(map.keyspaces[name], shards[name])
     wanted = {shard.id for shard in map.shards if shard.keyspace in keyspaces}
     estimate = sum(shard.keys or 0 for shard in (await db.stats()).shards if shard.id in wanted)
     return Contents(keyspaces, estimate or None)
+
+
+def _dumped(keyspace: KeyspaceSettings, shards: int) -> DumpedKeyspace:
+    return DumpedKeyspace(**keyspace.settings(), shards=shards if keyspace.policy == "hash" else None)
 
 
 async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
@@ -177,7 +173,7 @@ async def create_keyspaces(
                 min_copies=min_copies_for(factor, map),
             )
             call.out.note(f"created keyspace {name}")
-            limits[name] = limits_of(settings)
+            limits[name] = settings
             continue
         now, changes = unshaped(map.keyspaces[name]), dict[str, object](replication_factor=factor, consistency=level)
         is_initial = name == "default" and now.items() >= unshaped(Keyspace().public()).items()
@@ -188,21 +184,21 @@ async def create_keyspaces(
                 now |= changes
                 call.out.note(f"keyspace default: replication_factor {factor}, consistency {level}")
         if is_unused or name in awaiting_limits:
-            limits[name] = limits_of(settings)
+            limits[name] = settings
         else:
-            changes |= limits_of(settings)
+            changes |= settings.limits()
         if ttl_ms := now.get("default_ttl_ms"):
             call.out.warning(f"keyspace {name} has default_ttl_ms {ttl_ms}, so rows without an expiry time will expire")
         for setting, value in {"policy": settings.policy, **changes}.items():
             if (own := now.get(setting)) != value:
                 own, value = ["none" if each is None else each for each in (own, value)]
                 call.out.warning(f"keyspace {name} exists and keeps its {setting} {own}; the dump has {value}")
-    return {name: own for name, own in limits.items() if any(limit is not None for limit in own.values())}
+    return {name: own for name, own in limits.items() if any(limit is not None for limit in own.limits().values())}
 
 
-async def adopt_limits(call: Call, db: Client, name: str, limits: KeyspaceLimits) -> None:
+async def adopt_limits(call: Call, db: Client, name: str, source: KeyspaceLimits) -> None:
     """Give a loaded keyspace the limits of its source, unless it has its own. A failure is only a warning."""
-    for setting, value in limits.items():
+    for setting, value in source.limits().items():
         if value is None or (own := getattr((await db.map()).keyspaces[name], setting)) == value:
             continue
         if own is not None:

@@ -23,7 +23,7 @@ from bus_kv.core.machine import Responded
 from bus_kv.errors import BusKVError, Forbidden
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, TTL_MS_MAX
 from bus_kv.protocol.codec import decode_cbor, encode_json
-from bus_kv.protocol.public_map import KeyspaceLimits
+from bus_kv.protocol.settings import KeyspaceLimits
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NO_LEADER, BusError, BusUnreachable, NatsBus, Subscription
 from bus_kv.tools.load.rows import CHUNK_ROWS_MAX
@@ -133,7 +133,7 @@ class Bucket:
         """The bucket's `max_age` and `max_bytes`. Its history is a number of versions, which gives no `history_s`."""
         ttl_ms = min(self._config.get("max_age", 0) // MILLISECOND_NS, TTL_MS_MAX)
         quota_bytes = max(self._config.get("max_bytes", 0), 0)  # -1 is no limit
-        return KeyspaceLimits(history_s=None, default_ttl_ms=ttl_ms or None, quota_bytes=quota_bytes or None)
+        return KeyspaceLimits(default_ttl_ms=ttl_ms or None, quota_bytes=quota_bytes or None)
 
     def ttl_ms(self, change: BucketChange) -> int | None:
         """Return the time that the entry has left now: None if it does not expire, 0 if it has expired."""

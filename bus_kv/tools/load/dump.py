@@ -8,11 +8,12 @@ import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any, BinaryIO, Literal, NamedTuple
+from typing import Annotated, Any, BinaryIO, NamedTuple
 
 import msgspec
 
 from bus_kv.protocol.codec import to_json
+from bus_kv.protocol.settings import KeyspaceSettings
 from bus_kv.runtime.files import sync_directory
 from bus_kv.tools.load.files import Lines, Position, Record, RowsError, json_cells, json_record
 
@@ -36,17 +37,9 @@ class DumpRow(NamedTuple):
     """Milliseconds since 1970."""
 
 
-class DumpedKeyspace(msgspec.Struct, omit_defaults=True):
-    """The settings of a keyspace."""
-
-    policy: Literal["range", "hash"]
-    replication_factor: int
-    consistency: Literal["one", "quorum", "all"]
+class DumpedKeyspace(KeyspaceSettings, omit_defaults=True):
     shards: int | None = None
     """The number of shards of a hash keyspace."""
-    history_s: int | None = None
-    default_ttl_ms: int | None = None
-    quota_bytes: int | None = None
 
 
 class Contents(msgspec.Struct):

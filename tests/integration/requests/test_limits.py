@@ -11,8 +11,10 @@ import pytest
 import pytest_asyncio
 
 from bus_kv.errors import CursorTooOld, MalformedRequest, QuotaExceeded
+from bus_kv.protocol.settings import KEYSPACE_SETTINGS
 from tests.clients import programs
 from tests.support.cluster import assert_failure, cluster_on, unique, until
+from tests.support.settings import example_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -323,6 +325,32 @@ async def test_restores_and_dumps_carry_the_limits(shared: Cluster, kv: bus_kv.C
         assert await hours_left(kv, copy) == {"lasting": None, "too": None}
     again = await shared.command("load", live, "--keyspace", f"{space}-live")
     assert "rows without an expiry time will expire" in again.err
+
+
+@pytest.mark.slow
+async def test_every_setting_passes_through_the_commands(shared: Cluster, kv: bus_kv.Client, tmp_path: Path) -> None:
+    async def run(*words: str) -> Any:
+        ran = await shared.command(*words, "--json")
+        assert ran.code == 0, ran.err
+        return ran.document()
+
+    wanted = {name: example_of(name) for name in KEYSPACE_SETTINGS}
+    space, altered, options = unique("created"), unique("altered"), []
+    await kv.create_keyspace(altered, replication_factor=wanted["replication_factor"])
+    for name, value in wanted.items():
+        options += [f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}")]
+        await run("config", "set", name, "on" if value is True else str(value), "--keyspace", altered)
+    assert (await run("config", "get", "--keyspace", altered)).items() >= wanted.items()
+    assert (await run("keyspaces", "create", space, *options)).items() >= wanted.items()
+
+    folder, file = str(tmp_path / "backup"), str(tmp_path / "dump.jsonl")
+    await run("backup", folder, "--keyspace", space)
+    await run("restore", folder, "--keyspace", space, "--as", f"{space}-restored", "--yes")
+    await run("dump", "--keyspace", space, "--output", file)
+    await run("load", file, "--keyspace", f"{space}-loaded")
+    listed = {each["keyspace"]: each for each in (await run("keyspaces", "list"))["keyspaces"]}
+    for copy in (f"{space}-restored", f"{space}-loaded"):
+        assert {name: listed[copy].get(name) for name in wanted} == wanted | {"min_copies": None}
 
 
 async def test_a_resumed_load_sets_the_limits(shared: Cluster, kv: bus_kv.Client, tmp_path: Path) -> None:

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from bus_kv.client.admin import why_not_settled
 from bus_kv.protocol.codec import shaped, unshaped
-from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace
+from bus_kv.protocol.public_map import PublicGroup
+from bus_kv.protocol.settings import PublicKeyspace
 from bus_kv.protocol.status import GroupStats, Health
 from tests.support.status import group_stats_of, health_of, map_of, node_of, shard_of
 

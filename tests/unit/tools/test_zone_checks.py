@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from bus_kv.core.samples import NatsPeer
 from bus_kv.protocol.admin_replies import StoreServers
-from bus_kv.protocol.public_map import PublicGroup, PublicKeyspace, PublicMap
+from bus_kv.protocol.public_map import PublicGroup, PublicMap
+from bus_kv.protocol.settings import PublicKeyspace
 from bus_kv.tools.cli import evidence, zone_checks
 from bus_kv.tools.cli.zone_checks import NodeContact
 from tests.support.status import map_of, node_of, shard_of
