@@ -140,9 +140,9 @@ class InternalKnobs:
     index_page_keys: int = 16_320
     """Keys that a replica adds to its index in one turn while it reads them from disk."""
     client_window_messages: int = 4
-    """Messages in flight per lane. Further calls gather in the next message."""
+    """Messages in flight per send queue. Further calls gather in the next message."""
     client_fill_operations: int = 256
-    """Operations (half as many for gets) that a lane gathers while it has messages in flight (C2)."""
+    """Operations (half as many for gets) that a send queue gathers while it has messages in flight (C2)."""
     client_batch_operations_max: int = 2000
 
 

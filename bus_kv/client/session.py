@@ -39,8 +39,8 @@ from bus_kv.routing.pending import (
     Columns,
     Deadline,
     H,
-    Lane,
     PendingBatch,
+    SendQueue,
     Slot,
     split_by_deadline,
 )
@@ -139,9 +139,9 @@ class Session(Router[H]):
             self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
             return
         self.outstanding += 1
-        lane = self._lane_for_key(READS, key, keyspace, consistency)
-        self.dirty[lane] = None
-        waiting = lane.waiting
+        queue = self._queue_for_key(READS, key, keyspace, consistency)
+        self.dirty[queue] = None
+        waiting = queue.waiting
         if trace:
             waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
         waiting.keys.append(key)
@@ -168,11 +168,11 @@ class Session(Router[H]):
             self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
             return
         self.outstanding += 1
-        lane = self._lane_for_key(WRITES, key, keyspace, consistency)
+        queue = self._queue_for_key(WRITES, key, keyspace, consistency)
         if kind == b.REFRESH:
-            lane = self._open_lane(lane.route._replace(is_refresh=True))
-        self.dirty[lane] = None
-        waiting = lane.waiting
+            queue = self._open_queue(queue.route._replace(is_refresh=True))
+        self.dirty[queue] = None
+        waiting = queue.waiting
         if condition is not b.LEFT_OUT:
             waiting.conditions[len(waiting.keys)] = condition
         if ttl_ms is not None:
@@ -270,8 +270,8 @@ class Session(Router[H]):
         elif awaited := _awaited(pending):
             self._deliver([pending.handles[i] for i in awaited], [outcomes[i] for i in awaited])
 
-    def _due(self, lane: Lane[H], now_ns: int) -> int:
-        return 0 if self.is_stalled else lane.due(now_ns, self._knobs)
+    def _due(self, queue: SendQueue[H], now_ns: int) -> int:
+        return 0 if self.is_stalled else queue.due(now_ns, self._knobs)
 
     def _deliver(self, handles: Sequence[H | Slot], outcomes: Sequence[Any]) -> None:
         if handles and isinstance(handles[0], Slot):
@@ -299,16 +299,16 @@ class Session(Router[H]):
         timeout_ns: int = 0,
     ) -> None:
         """Queue many gets or writes. Keys within one stretch are appended in bulk, unless they have options."""
-        lane_kind = READS if kind == b.GET else WRITES
-        lane = self._lane_for_key(lane_kind, min(keys), keyspace, level)
-        _, end, last = self._last_stretch.get((lane_kind, keyspace, level), (b"", None, None))
-        is_one_lane = self.map is None or (last is lane and (end is None or max(keys) < end))
+        queue_kind = READS if kind == b.GET else WRITES
+        queue = self._queue_for_key(queue_kind, min(keys), keyspace, level)
+        _, end, last = self._last_stretch.get((queue_kind, keyspace, level), (b"", None, None))
+        is_one_queue = self.map is None or (last is queue and (end is None or max(keys) < end))
         is_plain = not (ttls_ms or versions)
-        if is_one_lane and is_plain and self.outstanding + len(keys) <= self._outstanding_max:
+        if is_one_queue and is_plain and self.outstanding + len(keys) <= self._outstanding_max:
             self.outstanding += len(keys)
-            self.dirty[lane] = None
+            self.dirty[queue] = None
             deadline_ns = self.deadline(now_ns, timeout_ns)
-            lane.waiting.extend(kind, keys, values, handles, keyspace, deadline_ns, trace)
+            queue.waiting.extend(kind, keys, values, handles, keyspace, deadline_ns, trace)
             return
         for key, value, handle in zip(keys, values, handles, strict=True):
             if kind == b.GET:
@@ -319,7 +319,7 @@ class Session(Router[H]):
                 self.write(kind, key, value, handle, now_ns, keyspace, level, condition, ttl_ms, trace, timeout_ns)
 
     def submit_together(self, batch: b.Batch, keyspace: str, handles: Sequence[H], now_ns: int) -> None:
-        """Send writes as one batch per group. A lane might divide them, and they would get different log times."""
+        """Send writes as one batch per group. A queue might divide them, and they would get different log times."""
         batch.client, batch.numbers = self._next_request_ids(len(batch))
         self.submit(PendingBatch(keyspace, handles, [now_ns + self.timeout_ns] * len(batch), batch), now_ns)
 
@@ -385,7 +385,7 @@ class Session(Router[H]):
         self.is_stalled = is_stalled
         if is_stalled:
             return
-        self.dirty |= dict.fromkeys(lane for lane in self._lanes.values() if lane.waiting.keys)
+        self.dirty |= dict.fromkeys(queue for queue in self._queues.values() if queue.waiting.keys)
         for pending in self._pending_batches():
             if self.timers.stop(pending.held_id):
                 pending.id = 0
@@ -773,8 +773,8 @@ class Session(Router[H]):
                 self._end_attempt(pending, 0)
                 pending.note_no_reply()
             self._finish(pending, failure)
-        for lane in self._lanes.values():
-            waiting, lane.waiting = lane.waiting, Columns()
+        for queue in self._queues.values():
+            waiting, queue.waiting = queue.waiting, Columns()
             self.outstanding -= len(waiting)
             self._deliver(waiting.handles, [failure] * len(waiting))
 

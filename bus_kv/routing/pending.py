@@ -1,4 +1,4 @@
-"""The router's data. An operation waits in a `Lane`, then belongs to a `PendingBatch` until it has an outcome."""
+"""The router's data. An operation waits in a `SendQueue`, then belongs to a `PendingBatch` until it has an outcome."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from bus_kv.protocol.replies import GroupReply, OperationOutcome
 from bus_kv.protocol.shard_map import ShardMap, ShardState
 
 LATE_NS_MIN = 5 * MILLISECOND_NS
-"""A reply is late when it takes longer than this and twice the lane's average."""
+"""A reply is late when it takes longer than this and twice the queue's average."""
 BACKOFF_NS = 30 * MILLISECOND_NS
 SHORT_BACKOFF_NS = 4 * MILLISECOND_NS
 """About as long as a transaction holds a key. A handoff takes a few times as long."""
@@ -79,7 +79,7 @@ class Columns(Struct, Generic[H]):
     deadlines_ns: list[int] = []
     kinds: bytearray = bytearray()
     values: list[bytes | None] = []
-    """Empty in a lane of gets, like `kinds`."""
+    """Empty in a queue of gets, like `kinds`."""
     conditions: dict[int, Version | None] = {}
     ttls_ms: dict[int, int] = {}
     traces: Traces = []
@@ -115,7 +115,7 @@ class Columns(Struct, Generic[H]):
         self.deadlines_ns += [deadline_ns] * len(keys)
 
     def add(self, other: Columns[H]) -> None:
-        """Append operations of the same kind of lane."""
+        """Append operations of the same kind of queue."""
         at = len(self.keys)
         if other.conditions:
             self.conditions |= {at + i: condition for i, condition in other.conditions.items()}
@@ -234,11 +234,11 @@ def _name_bytes(keyspaces: list[str]) -> int:
 
 
 READS, WRITES, NAMED_WRITES, TRANSACTIONS = range(4)
-"""The kinds of lanes. Only a gateway has NAMED_WRITES, whose callers have chosen the request ids."""
+"""The kinds of queues. Only a gateway has NAMED_WRITES, whose callers have chosen the request ids."""
 
 
 class Route(NamedTuple):
-    """The properties that all operations of a lane share."""
+    """The properties that all operations of a queue share."""
 
     group: str
     """Empty if the map is unknown, or the key's shard is missing or changing."""
@@ -249,18 +249,18 @@ class Route(NamedTuple):
     keyspace: str = ""
     """Set only if `group` is empty."""
     is_refresh: bool = False
-    """Refreshes have lanes of their own (C15)."""
+    """Refreshes have queues of their own (C15)."""
 
 
 @dataclass(slots=True, eq=False)
-class Lane(Generic[H]):
+class SendQueue(Generic[H]):
     """A queue of operations that can share a batch. They may belong to different shards and keyspaces."""
 
     id: int
     route: Route
     waiting: Columns[H] = field(default_factory=Columns)
     in_flight: int = 0
-    """Number of batches from this lane that await a reply."""
+    """Number of batches from this queue that await a reply."""
     on_time: dict[int, int] = field(default_factory=dict)
     """Batch id -> number of operations, for the batches in flight that are not late."""
     latency_ns: int = 0
@@ -310,7 +310,7 @@ class Lane(Generic[H]):
         deadlines_ns = self.waiting.deadlines_ns
         count = next((i for i, ns in enumerate(deadlines_ns) if ns > now_ns), len(deadlines_ns))
         if min(deadlines_ns[count:], default=NEVER_NS) > now_ns:
-            return self.take(count)  # the usual case, and far cheaper in a long lane
+            return self.take(count)  # the usual case, and far cheaper in a long queue
         taken, self.waiting = map(self.waiting.select, split_by_deadline(deadlines_ns, now_ns))
         return self._pending(taken)
 
@@ -426,8 +426,8 @@ class PendingBatch(Retried, Generic[H]):
     id: int = 0
     """Timer key, new for each attempt and each pause. 0 once the batch is finished or split."""
     is_sent: bool = False
-    lane: Lane[H] | None = None
-    """The source lane, while the first attempt is in flight."""
+    queue: SendQueue[H] | None = None
+    """The source queue, while the first attempt is in flight."""
     to_any_replica: bool = False
     """Whether this attempt goes to any replica instead of the primary."""
     node: str = ""

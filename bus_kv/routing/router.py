@@ -2,8 +2,8 @@
 
 The client's `Session` and a node's `Gateway` are routers. The rules C1–C15 are in docs/invariants.md.
 
-1. The session or the gateway appends operations to a lane. There is one lane per group, consistency level and kind.
-2. At the end of the turn, `send` turns the lanes into `PendingBatch`es and sends one message to each node.
+1. The session or the gateway appends operations to a queue. There is one queue per group, consistency level and kind.
+2. At the end of the turn, `send` turns the queues into `PendingBatch`es and sends one message to each node.
 3. `on_response` matches replies to batches. It reports each outcome with the handle that the caller passed in.
 
 The rest of the file handles failures.
@@ -39,7 +39,17 @@ from bus_kv.protocol.quorum import below_min_quorum, members_up, min_quorums
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
 from bus_kv.routing.peers import ANY, Peers, SendWindow
-from bus_kv.routing.pending import TRANSACTIONS, WRITES, Deadline, H, Lane, PendingBatch, Route, Slot, split_by_deadline
+from bus_kv.routing.pending import (
+    TRANSACTIONS,
+    WRITES,
+    Deadline,
+    H,
+    PendingBatch,
+    Route,
+    SendQueue,
+    Slot,
+    split_by_deadline,
+)
 from bus_kv.subjects import REFRESHES, Subjects
 
 Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
@@ -51,7 +61,7 @@ UNREADABLE = (BusKVError, KeyError, TypeError, ValueError, AttributeError)
 MAP_LAG_NS = 5 * MILLISECOND_NS
 """Delay between a map change and the retries. It gives the new primary time to receive the same change."""
 MAP_POLL_NS = 100 * MILLISECOND_NS
-"""Interval between map reads while a lane waits for its group, in case the change event was lost."""
+"""Interval between map reads while a queue waits for its group, in case the change event was lost."""
 GATHER_NS_MAX = 100 * MILLISECOND_NS
 """Longest time for which a gateway holds writes back while the batch before them has no reply."""
 MESSAGE_BATCHES_MAX = 32
@@ -81,24 +91,24 @@ class Router(Generic[H]):
         self.peers = Peers(WINDOW_BYTES // 2 if is_gateway else WINDOW_BYTES)
         self.outstanding = 0
         """Number of operations, queries and calls without an outcome."""
-        self.dirty: dict[Lane[H] | SendWindow, None] = {}
-        """Lanes and windows to check at the end of this turn."""
-        self._lanes: dict[Route, Lane[H]] = {}
-        self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, Lane[H]]] = {}
-        """(kind, keyspace, level) -> start, end and lane of the stretch used last. Saves a search of the map."""
+        self.dirty: dict[SendQueue[H] | SendWindow, None] = {}
+        """Queues and windows to check at the end of this turn."""
+        self._queues: dict[Route, SendQueue[H]] = {}
+        self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, SendQueue[H]]] = {}
+        """(kind, keyspace, level) -> start, end and queue of the stretch used last. Saves a search of the map."""
         self.outbox: dict[str, list[PendingBatch[H]]] = {}
         """Node, its address for refreshes, or ANY -> batches to send at the end of this turn."""
         self._messages: dict[int, dict[int, PendingBatch[H]]] = {}
         """Correlation -> batches in flight, by their position in the message."""
         self._abandoned: dict[int, tuple[str, WeakValueDictionary[int, PendingBatch[H]]]] = {}
         """Correlation -> node and batches of a message that timed out. A late reply can still complete them."""
-        self.timers: Timers[Lane[H] | PendingBatch[H] | int] = Timers()
+        self.timers: Timers[SendQueue[H] | PendingBatch[H] | int] = Timers()
         """A number stands for a message in `_unanswered`."""
         self._unanswered: dict[int, tuple[SendWindow, int]] = {}
         """Correlation -> bulk bytes of abandoned attempts. They may still be queued, so they stay in their window."""
         self._id = 0
         self._has_own_deadlines = False
-        """Whether any caller has chosen a deadline. Until then, those of a lane or batch ascend."""
+        """Whether any caller has chosen a deadline. Until then, those of a queue or batch ascend."""
 
     # ---- 1. accept operations ----
 
@@ -115,36 +125,36 @@ class Router(Generic[H]):
 
     def submit_transaction(self, group: str, keyspace: str, batch: Batch, slots: list[Slot], deadline_ns: int) -> bool:
         """Queue a single-group transaction for a multi-transaction batch. Return False if it must be sent alone."""
-        lane = self._open_lane(Route(group, TRANSACTIONS, batch.consistency))
-        if not lane.waiting.add_transaction(keyspace, batch, slots, deadline_ns):
+        queue = self._open_queue(Route(group, TRANSACTIONS, batch.consistency))
+        if not queue.waiting.add_transaction(keyspace, batch, slots, deadline_ns):
             return False
         self.outstanding += len(slots)
-        self.dirty[lane] = None
+        self.dirty[queue] = None
         return True
 
     def submit(self, pending: PendingBatch[H], now_ns: int) -> None:
-        """Accept a query, or a batch that already has request numbers. It bypasses the lanes."""
+        """Accept a query, or a batch that already has request numbers. It bypasses the queues."""
         self.outstanding += len(pending.handles)
         pending.to_any_replica = pending.at_one
         self._dispatch(pending, now_ns)
 
-    def _lane_for_key(self, kind: int, key: bytes, keyspace: str, level: str | None) -> Lane[H]:
+    def _queue_for_key(self, kind: int, key: bytes, keyspace: str, level: str | None) -> SendQueue[H]:
         last = self._last_stretch.get((kind, keyspace, level))
         if last is not None and last[0] <= key and (last[1] is None or key < last[1]):
             return last[2]
         stretch = self.map.stretch_of(keyspace, key) if self.map else None
         if self.map is None or stretch is None or not stretch.is_ok:
-            return self._open_lane(Route("", kind, level, keyspace))
+            return self._open_queue(Route("", kind, level, keyspace))
         settings = self.map.keyspaces[keyspace]
-        lane = self._open_lane(Route(stretch.group, kind, level or settings.consistency))
+        queue = self._open_queue(Route(stretch.group, kind, level or settings.consistency))
         if settings.policy == "range" or stretch[:2] == (b"", None):
-            self._last_stretch[kind, keyspace, level] = (stretch.start, stretch.end, lane)
-        return lane
+            self._last_stretch[kind, keyspace, level] = (stretch.start, stretch.end, queue)
+        return queue
 
-    def _open_lane(self, route: Route) -> Lane[H]:
-        if route not in self._lanes:
-            self._lanes[route] = Lane(self._next_id(), route)
-        return self._lanes[route]
+    def _open_queue(self, route: Route) -> SendQueue[H]:
+        if route not in self._queues:
+            self._queues[route] = SendQueue(self._next_id(), route)
+        return self._queues[route]
 
     # ---- 2. send at the end of the turn ----
 
@@ -152,7 +162,7 @@ class Router(Generic[H]):
         while self.dirty or self.outbox:
             dirty, self.dirty = self.dirty, {}
             for item in dirty:
-                if isinstance(item, Lane):
+                if isinstance(item, SendQueue):
                     self._send_waiting(item, now_ns)
                 else:
                     item.send_waiting(now_ns)
@@ -163,48 +173,48 @@ class Router(Generic[H]):
                 if remote:
                     self._send_to(node, remote)
 
-    def _send_waiting(self, lane: Lane[H], now_ns: int) -> None:
-        """Move the operations that are due from a lane to the outbox, and set a timer for the rest."""
-        group = self._group(lane.route.group)
+    def _send_waiting(self, queue: SendQueue[H], now_ns: int) -> None:
+        """Move the operations that are due from a queue to the outbox, and set a timer for the rest."""
+        group = self._group(queue.route.group)
         if self.map is not None and group is None:  # route each key by the current map
-            self._lanes.pop(lane.route, None)
-            while lane.waiting.keys:
-                self._dispatch(self._take_batch(lane, len(lane.waiting)), now_ns)
-        if not lane.waiting.keys:
+            self._queues.pop(queue.route, None)
+            while queue.waiting.keys:
+                self._dispatch(self._take_batch(queue, len(queue.waiting)), now_ns)
+        if not queue.waiting.keys:
             return
-        if group is None or not (group.state is GroupState.ACTIVE or lane.at_one):
+        if group is None or not (group.state is GroupState.ACTIVE or queue.at_one):
             self._refresh_map(now_ns)
             check_ns = now_ns + MAP_POLL_NS
         else:
             peer = self.peers[group.primary]
-            while lane.waiting.keys and (not peer.is_blocked or lane.at_one or lane.route.is_refresh):
-                if not (count := self._due(lane, now_ns)):
+            while queue.waiting.keys and (not peer.is_blocked or queue.at_one or queue.route.is_refresh):
+                if not (count := self._due(queue, now_ns)):
                     break
-                if peer.window.is_full and not peer.window.admits(lane.next_bytes):
-                    peer.window.waiting[lane] = partial(self._on_room, lane)
+                if peer.window.is_full and not peer.window.admits(queue.next_bytes):
+                    peer.window.waiting[queue] = partial(self._on_room, queue)
                     break
-                if pending := self._before_send(self._take_batch(lane, count), now_ns):
-                    pending.lane = lane
+                if pending := self._before_send(self._take_batch(queue, count), now_ns):
+                    pending.queue = queue
                     self._enqueue(pending, group, now_ns)
-            check_ns = lane.late_ns if lane.late_ns > now_ns else NEVER_NS
-        if lane.waiting.keys:
-            self.timers.start_by(lane.id, min(check_ns, self._earliest(lane.waiting.deadlines_ns)), lane)
+            check_ns = queue.late_ns if queue.late_ns > now_ns else NEVER_NS
+        if queue.waiting.keys:
+            self.timers.start_by(queue.id, min(check_ns, self._earliest(queue.waiting.deadlines_ns)), queue)
 
-    def _on_room(self, lane: Lane[H], now_ns: int) -> None:
+    def _on_room(self, queue: SendQueue[H], now_ns: int) -> None:
         """Send what has waited for the window. Refuse what would time out on its way, or nothing would succeed."""
-        arrival_ns = now_ns + min(2 * lane.latency_ns, self.timeout_ns // 2)
-        if lane.waiting.keys and self._earliest(lane.waiting.deadlines_ns) <= arrival_ns:
-            late = lane.take_expired(arrival_ns)
+        arrival_ns = now_ns + min(2 * queue.latency_ns, self.timeout_ns // 2)
+        if queue.waiting.keys and self._earliest(queue.waiting.deadlines_ns) <= arrival_ns:
+            late = queue.take_expired(arrival_ns)
             self._finish(late, Overloaded("too many large writes were ahead of this one; send it again"))
-        self._send_waiting(lane, now_ns)
+        self._send_waiting(queue, now_ns)
 
-    def _take_batch(self, lane: Lane[H], count: int) -> PendingBatch[H]:
+    def _take_batch(self, queue: SendQueue[H], count: int) -> PendingBatch[H]:
         """Take up to `count` operations that fit into one message, and number the writes."""
         sizes = self.sizes.shared
         count = min(count, self._knobs.client_batch_operations_max, sizes.operations)
-        count = lane.waiting.fitting(count, sizes.batch)
-        pending = lane.take(count)
-        if lane.route.kind == WRITES:
+        count = queue.waiting.fitting(count, sizes.batch)
+        pending = queue.take(count)
+        if queue.route.kind == WRITES:
             pending.batch.client, pending.batch.numbers = self._next_request_ids(count)
         return pending
 
@@ -218,7 +228,7 @@ class Router(Generic[H]):
             return
         for node, positions in members.items():
             piece = pending if len(positions) == len(keys) else pending.select(positions)
-            piece.to_any_replica, piece.lane = True, pending.lane
+            piece.to_any_replica, piece.queue = True, pending.queue
             self.peers[node].on_chosen(now_ns)
             self._begin_attempt(piece, group, node, now_ns)
 
@@ -246,11 +256,11 @@ class Router(Generic[H]):
         self.peers[node].in_flight += 1
         pending.sent_bytes = pending.batch.value_bytes
         self.peers[node].window.in_flight_bytes += pending.sent_bytes
-        if lane := pending.lane:
-            lane.on_sent(pending, now_ns, self._late_ns_max)
-            if self.peers[node].is_silent:  # move the lane to the back, so another one probes next
-                self._lanes.pop(lane.route, None)
-                self._lanes[lane.route] = lane
+        if queue := pending.queue:
+            queue.on_sent(pending, now_ns, self._late_ns_max)
+            if self.peers[node].is_silent:  # move the queue to the back, so another one probes next
+                self._queues.pop(queue.route, None)
+                self._queues[queue.route] = queue
         is_apart = pending.batch.is_refresh and self.map is not None and self.map.format >= 3
         self.outbox.setdefault(node + REFRESHES if is_apart else node, []).append(pending)
 
@@ -338,15 +348,15 @@ class Router(Generic[H]):
 
     def _on_reply(self, pending: PendingBatch[H], reply: Reply, now_ns: int) -> None:
         """Handle the reply to the attempt in flight."""
-        lane, peer = pending.lane, self.peers[pending.node]
+        queue, peer = pending.queue, self.peers[pending.node]
         self._end_attempt(pending, now_ns)
         if reply is None:
             if not pending.to_any_replica and pending.node:
                 self._suspect(pending.group, "no responders", now_ns)
             self._on_no_reply(pending, f"no node serves group {pending.group}", now_ns)
             return
-        if lane is not None:
-            lane.latency_ns += (now_ns - pending.sent_ns - lane.latency_ns) // 8
+        if queue is not None:
+            queue.latency_ns += (now_ns - pending.sent_ns - queue.latency_ns) // 8
         if pending.node != ANY:
             peer.replied_ns, peer.avoid_until_ns = now_ns, 0
             self.on_sign_of_life(pending.node, now_ns)
@@ -371,10 +381,10 @@ class Router(Generic[H]):
     def _end_attempt(self, pending: PendingBatch[H], now_ns: int) -> None:
         """Stop waiting for a reply, and wake the operations that waited for this attempt."""
         self.timers.stop(pending.id)
-        lane, pending.lane = pending.lane, None
-        if lane is not None:
-            lane.in_flight -= 1
-            lane.on_time.pop(pending.id, None)
+        queue, pending.queue = pending.queue, None
+        if queue is not None:
+            queue.in_flight -= 1
+            queue.on_time.pop(pending.id, None)
         if message := self._messages.get(pending.message):
             message.pop(pending.position, None)
             if not message:
@@ -387,14 +397,14 @@ class Router(Generic[H]):
         if pending.to_any_replica:
             peer.chosen -= 1
         if peer.is_silent:
-            if not peer.in_flight:  # the delay lets a lane send the next probe, before the retries
+            if not peer.in_flight:  # the delay lets a queue send the next probe, before the retries
                 self._wake_waiting(now_ns + MAP_LAG_NS)
-        elif lane is not None and lane.waiting.keys:
-            self.dirty[lane] = None
+        elif queue is not None and queue.waiting.keys:
+            self.dirty[queue] = None
 
     def _release(self, window: SendWindow, size: int) -> None:
         window.in_flight_bytes -= size
-        if window.waiting:  # first, so that no lane takes the room out of turn
+        if window.waiting:  # first, so that no queue takes the room out of turn
             self.dirty = {window: None, **self.dirty}
 
     def _finish(self, pending: PendingBatch[H], outcome: list[Any] | BusKVError) -> None:
@@ -512,7 +522,7 @@ class Router(Generic[H]):
         return ShardUnavailable(f"{reason}; send it again")
 
     def _dispatch(self, batch: PendingBatch[H], now_ns: int) -> None:
-        """Use the current map to route a batch that is not in a lane. Split it if its keys are in several groups."""
+        """Use the current map to route a batch that is not in a queue. Split it if its keys are in several groups."""
         if (pending := self._before_send(batch, now_ns)) is None:
             return
         if self.map is None:
@@ -567,7 +577,7 @@ class Router(Generic[H]):
 
     def on_deadline(self, now_ns: int) -> None:
         for item in self.timers.pop_due(now_ns):
-            if isinstance(item, Lane):
+            if isinstance(item, SendQueue):
                 if item.waiting.keys and self._earliest(item.waiting.deadlines_ns) <= now_ns:
                     self._finish(item.take_expired(now_ns), self._unavailable(item.route.group))
                 self.dirty[item] = None
@@ -642,8 +652,8 @@ class Router(Generic[H]):
         self._wake_waiting(now_ns if is_first else now_ns + MAP_LAG_NS)
 
     def _wake_waiting(self, retry_ns: int) -> None:
-        """Check all lanes in this turn, and run all scheduled retries by `retry_ns`."""
-        self.dirty |= dict.fromkeys(lane for lane in self._lanes.values() if lane.waiting.keys)
+        """Check all queues in this turn, and run all scheduled retries by `retry_ns`."""
+        self.dirty |= dict.fromkeys(queue for queue in self._queues.values() if queue.waiting.keys)
         for pending in self._pending_batches():
             if not pending.is_sent:
                 self.timers.start_by(pending.id, retry_ns, pending)
@@ -692,7 +702,7 @@ class Router(Generic[H]):
         """Pass results or errors to the callers."""
 
     @abstractmethod
-    def _due(self, lane: Lane[H], now_ns: int) -> int:
+    def _due(self, queue: SendQueue[H], now_ns: int) -> int:
         """Return how many of the waiting operations to send now."""
 
     def _before_send(self, pending: PendingBatch[H], now_ns: int) -> PendingBatch[H] | None:

@@ -39,13 +39,13 @@ type KeyValue struct {
 	abandoned sync.Map   // key -> *[]Option, the cancel requests that precede its next write
 	mu        sync.Mutex // guards the fields below, unsent messages and additions to abandoned
 	number    uint64
-	newest    map[lane]*message // the newest shared message
+	newest    map[messageKind]*message // the newest shared message
 }
 
 // Connect returns a client that uses nc. It fails unless the keyspace can be read.
 func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
 	config.Keyspace = cmp.Or(config.Keyspace, "default")
-	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[lane]*message{}}
+	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[messageKind]*message{}}
 	kv.window = window{make(chan struct{}, 1), make(chan struct{}, windowBytes/bulkBytes)}
 	if config.Name != "" {
 		if !regexp.MustCompile(`^[\w.-]{1,31}$`).MatchString(config.Name) {
@@ -393,8 +393,8 @@ type reply struct {
 	cause                                   error
 }
 
-// lane separates gets, refreshes and other writes.
-type lane struct{ isWrite, changesKeys bool }
+// messageKind separates gets, refreshes and other writes.
+type messageKind struct{ isWrite, changesKeys bool }
 
 const bulkBytes, windowBytes = 16 << 10, 4 << 20
 
@@ -418,7 +418,7 @@ func (w window) enter(bytes int64) (leave func()) {
 
 // message is one request. Callers may add operations to a shared message until it is sent.
 type message struct {
-	lane
+	messageKind
 	id, verb string
 	ops      []Option
 	results  []chan *reply
@@ -471,9 +471,9 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 	kv.mu.Lock()
 	isWrite, newest := len(written) > 0, kv.newest
 	if verb != "" || kv.config.NoBatching {
-		newest = map[lane]*message{}
+		newest = map[messageKind]*message{}
 	}
-	kind := lane{isWrite, slices.ContainsFunc(ops, Op.changesKey)}
+	kind := messageKind{isWrite, slices.ContainsFunc(ops, Op.changesKey)}
 	m := newest[kind]
 	if m == nil || m.isSent || m.bytes+bytes > min(kv.nc.MaxPayload(), 1<<20)/2 {
 		kv.number++
@@ -481,7 +481,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 		go kv.send(m, newest[kind], merge(kv.config.Common, Option{"request_id": m.id}, body))
 	}
 	first := len(m.results)
-	newest[kind], m.lane, m.bytes = m, kind, m.bytes+bytes
+	newest[kind], m.messageKind, m.bytes = m, kind, m.bytes+bytes
 	m.ops, m.results = append(m.ops, encoded...), append(m.results, own...)
 	m.callers = append(m.callers, ctx)
 	kv.mu.Unlock()

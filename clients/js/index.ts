@@ -51,7 +51,7 @@ type Waiter = { deadline: number; isDone?: boolean; finish(result: Fields): void
 type Message = { id: string; isWrite: boolean; ops: Fields[]; waiters: Waiter[]; bytes: number };
 type Kind = "gets" | "refreshes" | "writes";
 /** `open` still takes operations. `newest` resolves when the next message may be sent. */
-type Lane = { open?: Message; newest?: Promise<unknown> };
+type SendQueue = { open?: Message; newest?: Promise<unknown> };
 
 const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL", "SUM_TOO_LARGE"];
 const INVALID = ["MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"];
@@ -113,7 +113,7 @@ export async function connect(nc: NatsConnection, keyspace = "default", options?
 export class KV {
   #name: string;
   #number = 0;
-  #lanes: Record<Kind, Lane> = { gets: {}, refreshes: {}, writes: {} };
+  #queues: Record<Kind, SendQueue> = { gets: {}, refreshes: {}, writes: {} };
   #window = new SendWindow();
   /** By key, the cancel requests that precede its next write (J6). */
   #abandoned = new Map<string, Fields[]>();
@@ -389,21 +389,21 @@ export class KV {
   /** Returns the open message if the call may join it. Otherwise schedules a new one (J4). */
   #messageFor(verb: string, body: Fields, kind: Kind, bytes: number): Message {
     const isShared = !verb && this.options.batching !== false;
-    const lane = isShared ? this.#lanes[kind] : {};
+    const queue = isShared ? this.#queues[kind] : {};
     const room = Math.min(this.nc.info?.max_payload ?? 0, 2 ** 20) / 2;
-    if (lane.open && lane.open.bytes + bytes <= room) {
-      lane.open.bytes += bytes;
-      return lane.open;
+    if (queue.open && queue.open.bytes + bytes <= room) {
+      queue.open.bytes += bytes;
+      return queue.open;
     }
     const id = `${this.#name}:${++this.#number}`;
-    const message = (lane.open = { id, isWrite: kind !== "gets", ops: [], waiters: [], bytes });
-    const sent = Promise.resolve(lane.newest).then(() => {
-      if (lane.open === message) lane.open = undefined;
+    const message = (queue.open = { id, isWrite: kind !== "gets", ops: [], waiters: [], bytes });
+    const sent = Promise.resolve(queue.newest).then(() => {
+      if (queue.open === message) queue.open = undefined;
       const send = () => this.#send(message, verb, body);
       const isBulk = kind === "writes" && message.bytes > BULK_BYTES;
       return isBulk ? this.#window.run(message.bytes, send) : send();
     });
-    if (isShared) lane.newest = Promise.race([sent, sleep(5)]);
+    if (isShared) queue.newest = Promise.race([sent, sleep(5)]);
     return message;
   }
 

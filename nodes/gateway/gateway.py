@@ -1,7 +1,7 @@
 """The gateway routes `bkv.<verb>` requests for clients that do not have the shard map.
 
 Gets and writes of one key arrive as columns, and stay columns until their replies (`accept`). They share
-the router's lanes, as if one client had sent them. Other requests bypass the lanes (`start`). A batch for a local
+the router's queues, as if one client had sent them. Other requests bypass the queues (`start`). A batch for a local
 replica does not go over the bus.
 """
 
@@ -33,9 +33,9 @@ from bus_kv.routing.pending import (
     WRITES,
     Collector,
     Columns,
-    Lane,
     PendingBatch,
     Route,
+    SendQueue,
     Slot,
 )
 from bus_kv.routing.router import Router, no_keyspace
@@ -50,7 +50,7 @@ OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
 LINGER_FROM, LINGER_UNTIL, LINGER_NS_MAX = 24, 128, 5 * MILLISECOND_NS
-"""After a batch of at least 24 writes, a lane waits until 128 have gathered, but for at most 5 ms."""
+"""After a batch of at least 24 writes, a queue waits until 128 have gathered, but for at most 5 ms."""
 
 
 class Gateway(Router[Caller]):
@@ -116,9 +116,9 @@ class Gateway(Router[Caller]):
         for route, part in self._routes(columns, levels):
             if route.kind == READS and self._read_here(route, part):
                 continue
-            lane = self._open_lane(route._replace(is_refresh=True) if is_refresh else route)
-            lane.waiting.add(part)
-            self.dirty[lane] = None
+            queue = self._open_queue(route._replace(is_refresh=True) if is_refresh else route)
+            queue.waiting.add(part)
+            self.dirty[queue] = None
 
     def _divide(self, calls: Calls, now_ns: int) -> None:
         """Halve a column until the invalid requests are alone, so that they fail no other."""
@@ -141,7 +141,7 @@ class Gateway(Router[Caller]):
                 columns.traces.append((i, i + 1, to.span.context))
 
     def _routes(self, columns: Columns[Caller], levels: list[str]) -> list[tuple[Route, Columns[Caller]]]:
-        """Divide the operations by lane. Operations on one key keep their order."""
+        """Divide the operations by queue. Operations on one key keep their order."""
         map, keyspace, count = self._node.map, columns.keyspaces[0], len(levels)
         stretches: Sequence[Stretch | None] = map.stretches(keyspace)
         kind = NAMED_WRITES if columns.clients else WRITES if columns.kinds else READS
@@ -167,7 +167,7 @@ class Gateway(Router[Caller]):
         return Route(stretch.group, kind, level) if stretch and stretch.is_ok else Route("", kind, level, keyspace)
 
     def _read_here(self, route: Route, gets: Columns[Caller]) -> bool:
-        """Pass gets to the local replica, without lane, outbox and timer. Return False if it does not serve them."""
+        """Pass gets to the local replica, without queue, outbox and timer. Return False if it does not serve them."""
         replica, at_one = self._node.replicas.get(route.group), route.level == "one"
         if replica is None or not (replica.serves_at_one if at_one else replica.log.is_active):
             return False
@@ -297,27 +297,29 @@ class Gateway(Router[Caller]):
     def _on_unreadable(self, error: Exception) -> None:
         self._node.drop("answer", error if isinstance(error, BusKVError) else BusKVError(repr(error)))
 
-    def _due(self, lane: Lane[Caller], now_ns: int) -> int:
+    def _due(self, queue: SendQueue[Caller], now_ns: int) -> int:
         """Gather writes while a batch is in flight, because a log entry costs as much as fifty of them.
 
         A batch at ALL may wait for the slowest member, so nothing gathers behind it.
         """
-        count = len(lane.waiting.keys)
-        is_gathering = (lane.on_time or count < lane.awaited) and now_ns < lane.late_ns
-        return 0 if is_gathering and lane.route.kind in (WRITES, NAMED_WRITES) and lane.route.level != "all" else count
+        count = len(queue.waiting.keys)
+        is_gathering = (queue.on_time or count < queue.awaited) and now_ns < queue.late_ns
+        return (
+            0 if is_gathering and queue.route.kind in (WRITES, NAMED_WRITES) and queue.route.level != "all" else count
+        )
 
-    def _linger(self, lane: Lane[Caller], answered: PendingBatch[Caller]) -> None:
+    def _linger(self, queue: SendQueue[Caller], answered: PendingBatch[Caller]) -> None:
         """Let the callers of a large batch join the next one, because most of them write again at once.
 
         The wait is at most half the time that the batch took, as PostgreSQL's manual advises for `commit_delay`.
         """
         now_ns = self._node.now_ns
-        lane.awaited = min(len(lane.waiting) + len(answered.handles), LINGER_UNTIL)
-        lane.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, LINGER_NS_MAX)
+        queue.awaited = min(len(queue.waiting) + len(answered.handles), LINGER_UNTIL)
+        queue.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, LINGER_NS_MAX)
 
-    def _take_batch(self, lane: Lane[Caller], count: int) -> PendingBatch[Caller]:
-        pending = super()._take_batch(lane, count)
-        pending.is_memory_only = lane.route.kind != TRANSACTIONS
+    def _take_batch(self, queue: SendQueue[Caller], count: int) -> PendingBatch[Caller]:
+        pending = super()._take_batch(queue, count)
+        pending.is_memory_only = queue.route.kind != TRANSACTIONS
         return pending
 
     def _on_failure(self, pending: PendingBatch[Caller], failure: BusKVError, now_ns: int) -> None:
@@ -326,7 +328,7 @@ class Gateway(Router[Caller]):
         if type(cold) is not list:
             super()._on_failure(pending, failure, now_ns)
             return
-        # These operations wait for the disk in a batch of their own, outside the lane.
+        # These operations wait for the disk in a batch of their own, outside the queue.
         is_cold = {i for i in cold if type(i) is int}.__contains__
         for choose in (filterfalse, filter):
             if positions := [*choose(is_cold, range(len(pending.handles)))]:
@@ -362,8 +364,8 @@ class Gateway(Router[Caller]):
 
     def _on_local_reply(self, pending: PendingBatch[Caller], id: int, reply: GroupResult) -> None:
         if pending.id == id:  # otherwise the attempt was abandoned
-            if len(pending.handles) >= LINGER_FROM and pending.lane is not None and pending.lane.in_flight == 1:
-                self._linger(pending.lane, pending)
+            if len(pending.handles) >= LINGER_FROM and pending.queue is not None and pending.queue.in_flight == 1:
+                self._linger(pending.queue, pending)
             result = (reply, self._results(pending, reply)) if isinstance(reply, BatchReply) else reply
             (self._on_reply if pending.is_sent else self._on_result)(pending, result, self._node.now_ns)
 

@@ -64,7 +64,7 @@ class Request(Struct):
     evaluated: it gets ShardUnavailable, whose detail `cold` lists such operations. On the wire: `impatient`."""
 
     may_gather: bool = False
-    """Whether these writes at QUORUM come from a gateway's lane, and may wait once for the entry in flight."""
+    """Whether these writes at QUORUM come from a gateway's send queue, and may wait once for the entry in flight."""
 
     # Set during processing, and read by `Requests.reply`.
     admitted_ns: int = 0

@@ -31,7 +31,7 @@ class FakeSession:
 
     def _note(self, now_ns: int) -> None:
         self.started_ns.append(now_ns)
-        self.dirty["lane"] = None
+        self.dirty["send queue"] = None
 
 
 @pytest.fixture

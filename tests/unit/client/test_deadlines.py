@@ -1,4 +1,4 @@
-"""Calls with different time limits share lanes and messages, and each ends at its own deadline (C4)."""
+"""Calls with different time limits share send queues and messages, and each ends at its own deadline (C4)."""
 
 import pytest
 
@@ -52,7 +52,7 @@ def test_each_write_ends_at_its_own_deadline_and_is_not_sent_afterwards(write):
     assert (len(client.outcomes), client.session.outstanding) == (3, 0)
 
 
-def test_a_write_that_times_out_in_its_lane_is_never_sent():
+def test_a_write_that_times_out_in_its_queue_is_never_sent():
     client = Client(knobs=Knobs(client_window_messages=1))
     client.put()
     put(client, b"ordinary")

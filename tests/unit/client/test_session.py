@@ -130,7 +130,7 @@ def test_a_small_batch_waits_for_the_one_in_flight() -> None:
 
 
 def test_a_batch_is_sent_as_soon_as_it_is_full() -> None:
-    """Otherwise one lost reply would block the lane."""
+    """Otherwise one lost reply would block the send queue."""
     client = Client()
 
     def ask(count: int) -> list[int]:
@@ -579,7 +579,7 @@ def test_a_silent_primary_gets_one_batch_at_a_time() -> None:
     client.session.submit_many(
         b.PUT, [b"m"] * 1000, [b"v"] * 1000, [*range(1000)], client.now_ns, "default", None, None
     )
-    numbered = b.Batch(bytes([b.PUT]), [b"n"], [b"v"], "other", [1])  # bypasses the lane
+    numbered = b.Batch(bytes([b.PUT]), [b"n"], [b"v"], "other", [1])  # bypasses the send queue
     client.session.submit(PendingBatch("default", [0], [10 * SECOND_NS], numbered), client.now_ns)
     assert writes(client.sent()) == []
     assert len(writes(client.later(Knobs().client_attempt_ms))) == 1

@@ -64,7 +64,7 @@ def unanswered(client: Client, handle: Any = b"old") -> None:
     until_outcome(client)
 
 
-def test_a_write_cancelled_in_its_lane_is_never_sent() -> None:
+def test_a_write_cancelled_in_its_queue_is_never_sent() -> None:
     client = Client()
     client.session.write(b.PUT, b"k", b"old", b"old", client.now_ns)
     client.session.cancel_write(b"old", "default", b"k")
@@ -173,7 +173,7 @@ def test_a_cancelled_delete_prefix_is_repeated_before_any_write() -> None:
 
 
 def test_blocked_writes_do_not_delay_other_keys() -> None:
-    """The client sends a large lane in two halves. A blocked first half must not delay the second."""
+    """The client sends a large send queue in two halves. A blocked first half must not delay the second."""
     client = Client()
     keys = [b"%04d" % i for i in range(1000)]
     ops = [{"op": "put", "key": key, "value": b"old"} for key in keys[:600]]
