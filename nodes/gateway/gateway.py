@@ -49,7 +49,7 @@ from nodes.kv.request import GroupResult, ReplyTo, Request
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
-LINGER_FROM, LINGER_UNTIL, LINGER_NS_MAX = 24, 128, 5 * MILLISECOND_NS
+COMMIT_DELAY_FROM, COMMIT_DELAY_UNTIL, COMMIT_DELAY_NS_MAX = 24, 128, 5 * MILLISECOND_NS
 """After a batch of at least 24 writes, a queue waits until 128 have gathered, but for at most 5 ms."""
 
 
@@ -308,14 +308,14 @@ class Gateway(Router[Caller]):
             0 if is_gathering and queue.route.kind in (WRITES, NAMED_WRITES) and queue.route.level != "all" else count
         )
 
-    def _linger(self, queue: SendQueue[Caller], answered: PendingBatch[Caller]) -> None:
+    def _delay_next_batch(self, queue: SendQueue[Caller], answered: PendingBatch[Caller]) -> None:
         """Let the callers of a large batch join the next one, because most of them write again at once.
 
         The wait is at most half the time that the batch took, as PostgreSQL's manual advises for `commit_delay`.
         """
         now_ns = self._node.now_ns
-        queue.awaited = min(len(queue.waiting) + len(answered.handles), LINGER_UNTIL)
-        queue.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, LINGER_NS_MAX)
+        queue.awaited = min(len(queue.waiting) + len(answered.handles), COMMIT_DELAY_UNTIL)
+        queue.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, COMMIT_DELAY_NS_MAX)
 
     def _take_batch(self, queue: SendQueue[Caller], count: int) -> PendingBatch[Caller]:
         pending = super()._take_batch(queue, count)
@@ -364,8 +364,8 @@ class Gateway(Router[Caller]):
 
     def _on_local_reply(self, pending: PendingBatch[Caller], id: int, reply: GroupResult) -> None:
         if pending.id == id:  # otherwise the attempt was abandoned
-            if len(pending.handles) >= LINGER_FROM and pending.queue is not None and pending.queue.in_flight == 1:
-                self._linger(pending.queue, pending)
+            if len(pending.handles) >= COMMIT_DELAY_FROM and pending.queue is not None and pending.queue.in_flight == 1:
+                self._delay_next_batch(pending.queue, pending)
             result = (reply, self._results(pending, reply)) if isinstance(reply, BatchReply) else reply
             (self._on_reply if pending.is_sent else self._on_result)(pending, result, self._node.now_ns)
 

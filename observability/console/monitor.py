@@ -37,7 +37,7 @@ HEALTH_S = 15.0
 """Longest interval of `health`, which reads the stored map and calls all nodes. Any sign of a change triggers it."""
 SHOW_S = 2.0
 """Interval at which viewers get new figures. A change of state reaches them at once."""
-LINGER_S = 5.0
+IDLE_AFTER_S = 5.0
 COORDINATOR_S = 4.0
 """Each coordinator sends a heartbeat at least once a second."""
 COORDINATORS_MAX, FAILOVERS_MAX = 16, 50
@@ -98,7 +98,7 @@ class ClusterMonitor:
     async def changes(self) -> AsyncIterator[None]:
         """Yield whenever there is something to show. The monitor works as long as somebody iterates."""
         while True:
-            self._wanted_until_s = time.monotonic() + REFRESH_TIMEOUT_S + LINGER_S
+            self._wanted_until_s = time.monotonic() + REFRESH_TIMEOUT_S + IDLE_AFTER_S
             self._wanted.set()
             if not await _wait(self._current.wait(), SHOW_S):
                 continue  # after a stall, the monitor may think that nobody looks

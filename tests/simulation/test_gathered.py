@@ -11,7 +11,7 @@ from bus_kv.core.machine import Received
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import PUT, Batch
-from nodes.gateway.gateway import LINGER_FROM, LINGER_NS_MAX
+from nodes.gateway.gateway import COMMIT_DELAY_FROM, COMMIT_DELAY_NS_MAX
 from nodes.kv.request import Request
 from tests.simulation.stage import Move
 
@@ -43,7 +43,7 @@ def test_the_refusal_of_a_memory_only_batch_counts_as_no_failure() -> None:
 
 @pytest.mark.parametrize(
     ("first", "again", "entries"),
-    [(LINGER_FROM, LINGER_FROM, 1), (LINGER_FROM, 2, 1), (LINGER_FROM - 1, 2, 2)],
+    [(COMMIT_DELAY_FROM, COMMIT_DELAY_FROM, 1), (COMMIT_DELAY_FROM, 2, 1), (COMMIT_DELAY_FROM - 1, 2, 2)],
     ids=["all return", "two return", "a small batch"],
 )
 def test_the_callers_of_a_large_batch_share_the_next_entry(first: int, again: int, entries: int) -> None:
@@ -67,7 +67,7 @@ def test_the_callers_of_a_large_batch_share_the_next_entry(first: int, again: in
     put(1)
     world.at(began_ns + MILLISECOND_NS, lambda: put(again - 1))
     world.run_until(began_ns + 100 * MILLISECOND_NS, lambda: len(log) > before)
-    is_waiting_in_vain = again < first == LINGER_FROM
-    assert world.now_ns - began_ns < LINGER_NS_MAX * (1 + is_waiting_in_vain)
+    is_waiting_in_vain = again < first == COMMIT_DELAY_FROM
+    assert world.now_ns - began_ns < COMMIT_DELAY_NS_MAX * (1 + is_waiting_in_vain)
     move.until(lambda: len(replied_ns) == first + again, "all replies")
     assert len(log) - before == entries

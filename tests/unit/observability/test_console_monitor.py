@@ -93,7 +93,7 @@ def has_figures(view: Any) -> bool:
 async def test_a_page_that_is_opened_later_shows_nothing_from_before(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "LINGER_S", 0.3 - module.REFRESH_TIMEOUT_S)
+    monkeypatch.setattr(module, "IDLE_AFTER_S", 0.3 - module.REFRESH_TIMEOUT_S)
     await cluster.shown(has_figures)
     await cluster.until_idle()
     cluster.failing, cluster.cpu_s = {"health"}, 3600
@@ -125,7 +125,7 @@ async def test_cpu_is_not_averaged_over_an_outage(cluster: Cluster) -> None:
 async def test_unreadable_replies_are_not_requested_while_nobody_looks(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "LINGER_S", -module.REFRESH_TIMEOUT_S)
+    monkeypatch.setattr(module, "IDLE_AFTER_S", -module.REFRESH_TIMEOUT_S)
     monkeypatch.setattr(cluster, "call", lambda *_, **__: asyncio.sleep(0, {}))
     await cluster.shown(lambda view: "cannot be read" in view["reasons"][0])
     await cluster.until_idle()
