@@ -298,10 +298,10 @@ class Session(Router[H]):
         versions: Mapping[bytes, b.Version] | None = None,
         timeout_ns: int = 0,
     ) -> None:
-        """Queue many gets or writes. Keys within one stretch are appended in bulk, unless they have options."""
+        """Queue many gets or writes. Keys within one group range are appended in bulk, unless they have options."""
         queue_kind = READS if kind == b.GET else WRITES
         queue = self._queue_for_key(queue_kind, min(keys), keyspace, level)
-        _, end, last = self._last_stretch.get((queue_kind, keyspace, level), (b"", None, None))
+        _, end, last = self._last_group_range.get((queue_kind, keyspace, level), (b"", None, None))
         is_one_queue = self.map is None or (last is queue and (end is None or max(keys) < end))
         is_plain = not (ttls_ms or versions)
         if is_one_queue and is_plain and self.outstanding + len(keys) <= self._outstanding_max:

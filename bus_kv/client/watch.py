@@ -200,7 +200,7 @@ class Watch(Generic[Value]):
             failed.clear()
         if self._node in live and self._node not in failed:
             return self._node
-        groups = [map.groups[id] for id in {s.group for s in map.stretches(str(self._fields["keyspace"]))}]
+        groups = [map.groups[id] for id in {s.group for s in map.group_ranges(str(self._fields["keyspace"]))}]
 
         def rank(node: str) -> tuple[int, int]:
             own = [g for g in groups if g.member(node)]

@@ -196,7 +196,7 @@ class DeletedRange:
     until_ms: TimeMs
 
 
-class Stretch(NamedTuple):
+class GroupRange(NamedTuple):
     """Adjacent shards of one group that are OK, or one shard that is not. Routers need no finer bounds."""
 
     start: bytes
@@ -283,17 +283,17 @@ class _Shards(dict[str, Shard]):
         return {name: ([s.start for s in own], own) for name, own in by_keyspace.items()}
 
     @cached_property
-    def stretches(self) -> dict[str, tuple[list[bytes], list[Stretch]]]:
-        stretches = {}
+    def group_ranges(self) -> dict[str, tuple[list[bytes], list[GroupRange]]]:
+        group_ranges = {}
         for keyspace, (_, shards) in self.ordered.items():
-            own: list[Stretch] = []
+            own: list[GroupRange] = []
             for shard in shards:
                 start, is_ok = shard.start, shard.state is ShardState.OK
                 if is_ok and own and own[-1][1:] == (start, shard.group, True):
                     start = own.pop().start
-                own.append(Stretch(start, shard.end, shard.group, is_ok))
-            stretches[keyspace] = [stretch.start for stretch in own], own
-        return stretches
+                own.append(GroupRange(start, shard.end, shard.group, is_ok))
+            group_ranges[keyspace] = [group_range.start for group_range in own], own
+        return group_ranges
 
     @cached_property
     def without_gaps(self) -> set[str]:
@@ -401,13 +401,13 @@ class ShardMap:
             keys = [position_of("hash", key) for key in keys]
         return [shards[bisect_right(starts, key) - 1].id for key in keys]
 
-    def stretches(self, keyspace: str) -> list[Stretch]:
-        """Return the keyspace's stretches in range order."""
-        return self._index.stretches.get(keyspace, ([], []))[1]
+    def group_ranges(self, keyspace: str) -> list[GroupRange]:
+        """Return the keyspace's group ranges in range order."""
+        return self._index.group_ranges.get(keyspace, ([], []))[1]
 
-    def stretch_of(self, keyspace: str, key: bytes) -> Stretch | None:
+    def group_range_of(self, keyspace: str, key: bytes) -> GroupRange | None:
         known = self.keyspaces.get(keyspace)
-        index = self._index.stretches.get(keyspace)
+        index = self._index.group_ranges.get(keyspace)
         return _owner(index, position_of(known.policy, key)) if known else None
 
     def tokens_of(self, shard: Shard) -> tuple[bytes, bytes]:
@@ -497,7 +497,7 @@ class ShardMap:
         return [_public_shard(shard, groups[shard.group]) for shard in shards]
 
 
-Owner = TypeVar("Owner", Shard, Stretch)
+Owner = TypeVar("Owner", Shard, GroupRange)
 
 
 def _owner(index: tuple[list[bytes], list[Owner]] | None, position: bytes) -> Owner | None:

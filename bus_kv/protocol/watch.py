@@ -26,7 +26,7 @@ Point: TypeAlias = tuple[Count, Count, Count]
 BEGINNING: Point = (0, 0, 0)
 """The point before every change. A range without a shard stays here."""
 SEGMENTS_MAX = 12_000
-"""More than the largest map can have stretches and gaps. It bounds the work that a forged cursor causes."""
+"""More than the largest map can have group ranges and gaps. It bounds the work that a forged cursor causes."""
 FROM_BEGINNING = "beginning"
 """The cursor of a watch that replays the whole history."""
 

@@ -37,11 +37,11 @@ def submit_atomic(
     shard_map, batch, count = router.map, request.batch, len(request.batch.keys)
     assert shard_map is not None
     keyspaces, groups, is_served = request.keyspaces or [request.keyspace] * count, set(), True
-    for stretch in map(shard_map.stretch_of, keyspaces, batch.keys):
-        if stretch is None:
+    for group_range in map(shard_map.group_range_of, keyspaces, batch.keys):
+        if group_range is None:
             return None
-        groups.add(stretch.group)
-        is_served &= stretch.is_ok
+        groups.add(group_range.group)
+        is_served &= group_range.is_ok
     if len(groups) > 1 or request.keyspace not in shard_map.keyspaces:
         return None
     offset, batch.keyspaces = 0, request.keyspaces

@@ -94,8 +94,8 @@ class Router(Generic[H]):
         self.dirty: dict[SendQueue[H] | SendWindow, None] = {}
         """Queues and windows to check at the end of this turn."""
         self._queues: dict[Route, SendQueue[H]] = {}
-        self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, SendQueue[H]]] = {}
-        """(kind, keyspace, level) -> start, end and queue of the stretch used last. Saves a search of the map."""
+        self._last_group_range: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, SendQueue[H]]] = {}
+        """(kind, keyspace, level) -> start, end and queue of the group range used last. Saves a search of the map."""
         self.outbox: dict[str, list[PendingBatch[H]]] = {}
         """Node, its address for refreshes, or ANY -> batches to send at the end of this turn."""
         self._messages: dict[int, dict[int, PendingBatch[H]]] = {}
@@ -139,16 +139,16 @@ class Router(Generic[H]):
         self._dispatch(pending, now_ns)
 
     def _queue_for_key(self, kind: int, key: bytes, keyspace: str, level: str | None) -> SendQueue[H]:
-        last = self._last_stretch.get((kind, keyspace, level))
+        last = self._last_group_range.get((kind, keyspace, level))
         if last is not None and last[0] <= key and (last[1] is None or key < last[1]):
             return last[2]
-        stretch = self.map.stretch_of(keyspace, key) if self.map else None
-        if self.map is None or stretch is None or not stretch.is_ok:
+        group_range = self.map.group_range_of(keyspace, key) if self.map else None
+        if self.map is None or group_range is None or not group_range.is_ok:
             return self._open_queue(Route("", kind, level, keyspace))
         settings = self.map.keyspaces[keyspace]
-        queue = self._open_queue(Route(stretch.group, kind, level or settings.consistency))
-        if settings.policy == "range" or stretch[:2] == (b"", None):
-            self._last_stretch[kind, keyspace, level] = (stretch.start, stretch.end, queue)
+        queue = self._open_queue(Route(group_range.group, kind, level or settings.consistency))
+        if settings.policy == "range" or group_range[:2] == (b"", None):
+            self._last_group_range[kind, keyspace, level] = (group_range.start, group_range.end, queue)
         return queue
 
     def _open_queue(self, route: Route) -> SendQueue[H]:
@@ -640,7 +640,7 @@ class Router(Generic[H]):
         """Adopt a new map. Schedule an early retry of waiting batches, and of overdue batches from an older epoch."""
         is_first, self.map = self.map is None, map
         self._suspect_after_ns = suspect_after_ns(map, self._knobs)
-        self._last_stretch.clear()
+        self._last_group_range.clear()
         for id in self.peers.silent_groups.keys() - map.groups.keys():
             del self.peers.silent_groups[id]
         for pending in self._pending_batches():

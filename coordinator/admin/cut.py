@@ -112,7 +112,7 @@ class _Cut:
             keyspace = map.keyspaces[name]
             segments = [
                 Segment(*token_range(keyspace.prefix, start, end), replies[group].point)
-                for start, end, group, _ in map.stretches(name)
+                for start, end, group, _ in map.group_ranges(name)
             ]
             empty = [Segment(*token_range(keyspace.prefix), BEGINNING)]
             cursor = Cursor(scope_of(name, (b"", None)), keyspace.identity, empty)

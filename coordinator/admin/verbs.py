@@ -619,7 +619,7 @@ def _is_like(map: ShardMap, name: str, new: layout.NewKeyspace) -> bool:
     """Return whether a keyspace matches the request. It may have extra bounds from deleted ranges (H8)."""
     starts, asked = {shard.start for shard in map.ordered(name)}, {b"", *new.bounds}
     former = {was.start for was in map.was if was.keyspace == name}
-    is_placed = all(new.group in (None, stretch.group) for stretch in map.stretches(name))
+    is_placed = all(new.group in (None, each.group) for each in map.group_ranges(name))
     known, wanted = map.keyspaces[name], new.settings
     is_set = known.public() == wanted.public()
     if known.staging and wanted.staging:

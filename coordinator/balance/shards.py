@@ -403,5 +403,5 @@ def select_shards(
 def _from_the_edge(ids: list[str], recipient: str, map: ShardMap) -> list[str]:
     """Order the shards ascending if the recipient owns the keys just before them, otherwise descending."""
     first = map.shards[ids[0]]
-    adjoins = any((s.end, s.group) == (first.start, recipient) for s in map.stretches(first.keyspace))
+    adjoins = any((s.end, s.group) == (first.start, recipient) for s in map.group_ranges(first.keyspace))
     return ids if adjoins else ids[::-1]

@@ -118,7 +118,7 @@ def with_shard(new: NewShard, old: ShardMap, view: ClusterView, nonce: Callable[
         raise PreconditionFailed(
             f"shard {owners[0].id} owns keys of this range: split it instead (bus-kv shards split {owners[0].id})"
         )
-    others = [s for s in old.stretches(new.keyspace) if not is_stopped(old.groups[s.group], view)]
+    others = [s for s in old.group_ranges(new.keyspace) if not is_stopped(old.groups[s.group], view)]
     factor = keyspace.replication_factor
     others = [s for s in others if _suits(old.groups[s.group], factor)]
     near = [s for s in others if s.start < new.start][-1:] or others

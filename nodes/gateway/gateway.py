@@ -24,7 +24,7 @@ from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.replies import BatchResults, OperationResult, Respond, VerbReply, result_of
 from bus_kv.protocol.requests import DataRequest, DeletePrefixRequest, RangeRequest, ShardRequest, locate
-from bus_kv.protocol.shard_map import Stretch
+from bus_kv.protocol.shard_map import GroupRange
 from bus_kv.routing.atomic import submit_atomic, wire_results
 from bus_kv.routing.pending import (
     NAMED_WRITES,
@@ -143,16 +143,16 @@ class Gateway(Router[Caller]):
     def _routes(self, columns: Columns[Caller], levels: list[str]) -> list[tuple[Route, Columns[Caller]]]:
         """Divide the operations by queue. Operations on one key keep their order."""
         map, keyspace, count = self._node.map, columns.keyspaces[0], len(levels)
-        stretches: Sequence[Stretch | None] = map.stretches(keyspace)
+        ranges: Sequence[GroupRange | None] = map.group_ranges(keyspace)
         kind = NAMED_WRITES if columns.clients else WRITES if columns.kinds else READS
         are_alike = columns.keyspaces.count(keyspace) == levels.count(levels[0]) == count and all(columns.clients)
-        if are_alike and len(stretches) == 1 and (only := stretches[0]) and only[:2] == (b"", None):
+        if are_alike and len(ranges) == 1 and (only := ranges[0]) and only[:2] == (b"", None):
             return [(self._route(keyspace, only, kind, levels[0]), columns)]
-        stretches = [map.stretch_of(*each) for each in zip(columns.keyspaces, columns.keys, strict=True)]
+        ranges = [map.group_range_of(*each) for each in zip(columns.keyspaces, columns.keys, strict=True)]
         kinds = [NAMED_WRITES if client else WRITES for client in columns.clients] or [kind] * count
-        routes: dict[tuple[str, Stretch | None, int, str], Route] = {}
+        routes: dict[tuple[str, GroupRange | None, int, str], Route] = {}
         positions: dict[Route, list[int]] = {}
-        for i, place in enumerate(zip(columns.keyspaces, stretches, kinds, levels, strict=True)):
+        for i, place in enumerate(zip(columns.keyspaces, ranges, kinds, levels, strict=True)):
             if place not in routes:
                 routes[place] = self._route(*place)
             positions.setdefault(routes[place], []).append(i)
@@ -162,9 +162,9 @@ class Gateway(Router[Caller]):
                 part.clients, part.numbers = [], []
         return parts
 
-    def _route(self, keyspace: str, stretch: Stretch | None, kind: int, level: str) -> Route:
+    def _route(self, keyspace: str, range_: GroupRange | None, kind: int, level: str) -> Route:
         level = level or self._node.map.keyspaces[keyspace].consistency
-        return Route(stretch.group, kind, level) if stretch and stretch.is_ok else Route("", kind, level, keyspace)
+        return Route(range_.group, kind, level) if range_ and range_.is_ok else Route("", kind, level, keyspace)
 
     def _read_here(self, route: Route, gets: Columns[Caller]) -> bool:
         """Pass gets to the local replica, without queue, outbox and timer. Return False if it does not serve them."""

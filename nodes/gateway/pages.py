@@ -7,15 +7,15 @@ from bus_kv.protocol import replies
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.replies import GroupReply, VerbReply
-from bus_kv.protocol.shard_map import DeletedRange, ShardMap, Stretch
+from bus_kv.protocol.shard_map import DeletedRange, GroupRange, ShardMap
 from bus_kv.routing.router import being_replaced
 
 
 class Page:
     """A `GroupQuery` for the router.
 
-    A scan reads one stretch per request. A delete_prefix visits whole groups, because a group evaluates a request_id
-    only once. A receipt visits groups until one of them knows its epoch.
+    A scan reads one group range per request. A delete_prefix visits whole groups, because a group evaluates a
+    request_id only once. A receipt visits groups until one of them knows its epoch.
     """
 
     def __init__(self, request: r.ShardRequest, trace: str = "", identity: int | None = None) -> None:
@@ -23,16 +23,16 @@ class Page:
         self.request, self.trace, self._identity = request, trace, identity
         self._is_replaced = self.has_changed = False
         self.group_request = request
-        """The request for the current group. A scan is clipped to one stretch."""
+        """The request for the current group. A scan is clipped to one group range."""
         self._resume_at: bytes | None = None
-        """Position at which the scan continues after that stretch, if it does."""
+        """Position at which the scan continues after that group range, if it does."""
         self._groups: list[str] = []
         """Groups still to visit, starting with the current one."""
         self._empty: set[str] = set()
         """Groups that had nothing to delete, or did not know the receipt's epoch."""
         self.handed: int | None = None
         """Number of the current group's latest handoff in the map; set for a delete_prefix."""
-        self._stretches: list[Stretch] = []
+        self._group_ranges: list[GroupRange] = []
         self._is_skipped = False
         """Whether a group has left keys of a delete_prefix for the next request."""
         self._is_lost = False
@@ -57,12 +57,12 @@ class Page:
         if known and self._identity not in (None, known.identity):
             self._is_replaced = True
             return None
-        found = [s for s in map.stretches(request.keyspace) if _overlap(s, request)]
+        found = [s for s in map.group_ranges(request.keyspace) if _overlap(s, request)]
         if isinstance(request, r.DeletePrefixRequest):
             # Only the group that had a deleted shard recognizes a repeat of this request (H8).
             was = [w for w in map.was if w.keyspace == request.keyspace and _overlap(w, request)]
-            if found != self._stretches:  # keys may have moved to a group that had none
-                self._stretches, self._empty = found, set()
+            if found != self._group_ranges:  # keys may have moved to a group that had none
+                self._group_ranges, self._empty = found, set()
             # Use key order, so that after any move a retry visits only groups that know the request.
             owners = [(s.start, s.group) for s in found] + [(w.start, w.group) for w in was]
             group = self._plan_visits([id for _, id in sorted(owners)], map)
@@ -70,11 +70,11 @@ class Page:
             return group
         if not found:
             return None
-        stretch = found[-1 if r.is_reverse(request) else 0]
-        clipped, self._resume_at = r.within(request, stretch.start, stretch.end)
+        group_range = found[-1 if r.is_reverse(request) else 0]
+        clipped, self._resume_at = r.within(request, group_range.start, group_range.end)
         self.has_changed |= self.group_request is not request and self.group_request != clipped
         self.group_request = clipped
-        return stretch.group
+        return group_range.group
 
     def _group_for_receipt(self, request: r.ReceiptRequest, map: ShardMap) -> str | None:
         shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
@@ -162,6 +162,6 @@ def _empty_page(request: r.RangeRequest) -> GroupReply:
     return {"count": 0, "next": None} if is_count else {"items": [], "next": None}
 
 
-def _overlap(stretch: Stretch | DeletedRange, request: r.RangeRequest) -> bool:
-    begins_before = request.end is None or stretch.start < request.end
-    return begins_before and (stretch.end is None or request.start < stretch.end)
+def _overlap(group_range: GroupRange | DeletedRange, request: r.RangeRequest) -> bool:
+    begins_before = request.end is None or group_range.start < request.end
+    return begins_before and (group_range.end is None or request.start < group_range.end)

@@ -304,7 +304,7 @@ class Watches:
             return not (known and known.member(member) and node and node.state is not NodeState.DOWN)
 
         self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
-        changed = {k for k in old.keyspaces if old.stretches(k) != map.stretches(k)}
+        changed = {k for k in old.keyspaces if old.group_ranges(k) != map.group_ranges(k)}
         changed |= changed_records(old.keyspaces, map.keyspaces).keys()
         for poll in [poll for poll in self.timers.items() if not poll.give_up_ns]:
             if poll.request.keyspace in changed or any(is_gone(*leg[:2]) for leg in poll.swept):
@@ -414,8 +414,8 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
         anew = Cursor(cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)])
         raise _too_old("the cursor is from a deleted or replaced keyspace of this name, or from another cluster", anew)
     low, high = watch.watched_tokens(keyspace.prefix, request.keys)
-    stretches = [token_range(keyspace.prefix, s.start, s.end) for s in map.stretches(request.keyspace)]
-    bounds = [bound for pair in stretches for bound in pair if low < bound < high]
+    group_ranges = [token_range(keyspace.prefix, s.start, s.end) for s in map.group_ranges(request.keyspace)]
+    bounds = [bound for pair in group_ranges for bound in pair if low < bound < high]
     if any(not low < segment.start < high for segment in watch.joined(cursor.segments)[1:]):
         raise MalformedRequest("cursor must be the cursor of an earlier reply")
 

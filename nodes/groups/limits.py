@@ -48,7 +48,7 @@ class Limits(TimedComponent):
                     f"keyspace {name} has {size:,} bytes, and its quota is {keyspace.quota_bytes:,}: "
                     "delete keys, or raise quota_bytes with bus-kv config set"
                 )
-        with_quota = {stretch.group for name, _ in self.sizes for stretch in node.map.stretches(name)}
+        with_quota = {each.group for name, _ in self.sizes for each in node.map.group_ranges(name)}
         for replica in node.replicas.values():  # also the followers, because each may become the primary
             replica.store.table.counts_overwrites = replica.id in with_quota
         ttls_ms = {k.prefix: k.default_ttl_ms for k in keyspaces.values() if k.default_ttl_ms}
@@ -85,7 +85,7 @@ class Limits(TimedComponent):
         node, map = self._node, self._node.map
         for name in [name for name, keyspace in map.keyspaces.items() if keyspace.history_s is not None]:
             keep_ms = self._keep_ms(map.keyspaces[name])
-            for group in dict.fromkeys([stretch.group for stretch in map.stretches(name)]):
+            for group in dict.fromkeys([each.group for each in map.group_ranges(name)]):
                 if (replica := node.replicas.get(group)) is None:
                     continue
                 log = replica.log

@@ -200,19 +200,19 @@ def _check_key(
     acknowledged: tuple[int, int],
     final_ns: int,
 ) -> None:
-    """Check that the changes told of one key are a stretch of its history that begins and ends where it should."""
+    """Check that the changes told of one key are a slice of its history that begins and ends where it should."""
     versions = [op.version for op in ops]
     first = versions.index((*told[0]["version"],)) if told and (*told[0]["version"],) in versions else len(ops)
-    stretch = ops[first : first + len(told)]
-    expected = [(op.kind, op.value, [*op.version], op.expires_at) for op in stretch]
+    logged = ops[first : first + len(told)]
+    expected = [(op.kind, op.value, [*op.version], op.expires_at) for op in logged]
     if expected and "time" not in told[0]:  # an initial value has the refreshes up to its reading
-        ends_ms = [stretch[0].expires_by(at) for at, _ in stretch[0].refreshes]
+        ends_ms = [logged[0].expires_by(at) for at, _ in logged[0].refreshes]
         if told[0].get("expires_at") in ends_ms:
             expected[0] = (*expected[0][:3], told[0].get("expires_at"))
     if [(c["op"], c.get("value"), [*c["version"]], c.get("expires_at")) for c in told] != expected:
         raise Violation(f"W1: it was told {told}, and the log has {ops}")
-    if [c.get("purged", False) for c in told] != [op.is_purge for op in stretch]:
-        raise Violation(f"E2: it was told {told}, and the log has {stretch}")
+    if [c.get("purged", False) for c in told] != [op.is_purge for op in logged]:
+        raise Violation(f"E2: it was told {told}, and the log has {logged}")
     if any("time" not in change for change in told[1:]):
         raise Violation(f"W1: an initial value follows a change: {told}")
     if watcher.ended_by is not None:

@@ -77,7 +77,7 @@ def test_whole_keyspaces_are_preferred_to_adjacent_shards() -> None:
         world.settle()
         moved = Counter(shard.keyspace for shard in world.map.shards_of("g2"))
         assert moved - Counter(default=1) == expected
-        assert len(world.map.stretches("large")) <= 2
+        assert len(world.map.group_ranges("large")) <= 2
 
 
 def test_a_shard_that_cannot_be_split_does_not_block_balancing() -> None:

@@ -105,10 +105,10 @@ def test_a_map_round_trips_through_its_document(map: ShardMap) -> None:
 
 
 @for_all(maps(), KEYS)
-def test_a_stretch_routes_to_the_same_group_as_its_shards(map: ShardMap, other: bytes) -> None:
+def test_a_group_range_routes_to_the_same_group_as_its_shards(map: ShardMap, other: bytes) -> None:
     for key in (other, *[shard.start for shard in map.shards.values()]):
-        shard, stretch = map.shard_of("default", key), map.stretch_of("default", key)
-        assert (stretch and stretch[2:]) == (shard and (shard.group, shard.state is ShardState.OK))
+        shard, group_range = map.shard_of("default", key), map.group_range_of("default", key)
+        assert (group_range and group_range[2:]) == (shard and (shard.group, shard.state is ShardState.OK))
 
 
 @for_all(maps(), maps(), st.integers(1, 5))
