@@ -1,7 +1,7 @@
 """The cursor of a watch, and the reads that a gateway sends to the members of a group (nodes/gateway/DESIGN.md).
 
 The versions of a key only grow, whichever group owns it. So a cursor needs no knowledge of groups: it divides the
-keyspace into segments, and stores for each the version up to which its changes were delivered.
+keyspace into subranges, and stores for each the version up to which its changes were delivered.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ Point: TypeAlias = tuple[Count, Count, Count]
 
 BEGINNING: Point = (0, 0, 0)
 """The point before every change. A range without a shard stays here."""
-SEGMENTS_MAX = 12_000
+SUBRANGES_MAX = 12_000
 """More than the largest map can have group ranges and gaps. It bounds the work that a forged cursor causes."""
 FROM_BEGINNING = "beginning"
 """The cursor of a watch that replays the whole history."""
 
 
-class Segment(NamedTuple):
+class Subrange(NamedTuple):
     """The changes of the tokens [start, end) were delivered up to `point`. None: their values are not delivered yet."""
 
     start: bytes
@@ -57,13 +57,13 @@ class ChangesRequest:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A gateway's request for the next changes of some segments, which all belong to one group.
+    """A gateway's request for the next changes of some subranges (`segments` on the wire) of one group.
 
-    Segments without a point go to the primary. It returns its position and, with `values`, a page of the first one.
+    Subranges without a point go to the primary. It returns its position and, with `values`, a page of the first one.
     """
 
     group: Id
-    segments: Annotated[tuple[Segment, ...], Meta(min_length=1, max_length=SEGMENTS_MAX)]
+    segments: Annotated[tuple[Subrange, ...], Meta(min_length=1, max_length=SUBRANGES_MAX)]
     keys: tuple[bytes, bytes | None]
     values: bool
     limit: Annotated[int, Meta(gt=0, le=10**4)]
@@ -85,7 +85,7 @@ class Wait:
     duration_ns: Count
 
 
-_Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1, max_length=SEGMENTS_MAX)]
+_Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1, max_length=SUBRANGES_MAX)]
 _decode = msgpack.Decoder(tuple[Count, Count, Count, _Prefix, _Starts]).decode
 
 
@@ -95,17 +95,17 @@ class Cursor:
     """A checksum of the keyspace's name and the watched keys."""
     identity: int
     """`Keyspace.identity`."""
-    segments: Sequence[Segment]
+    subranges: Sequence[Subrange]
     """Ascending. Together they cover the keyspace."""
     turn: int = 0
     """Selects the group that is read first, so that a busy group cannot starve the others."""
 
     @property
     def prefix(self) -> bytes:
-        return self.segments[0].start
+        return self.subranges[0].start
 
     def encode(self) -> str:
-        starts = [(start[PREFIX_BYTES:], point) for start, _, point in joined(self.segments)]
+        starts = [(start[PREFIX_BYTES:], point) for start, _, point in joined(self.subranges)]
         packed = msgpack.encode((self.scope, self.identity, self.turn, self.prefix, starts))
         return base64.urlsafe_b64encode(packed).decode().rstrip("=")
 
@@ -116,25 +116,25 @@ class Cursor:
             scope, identity, turn, prefix, starts = _decode(base64.urlsafe_b64decode(text + "=="))
             bounds = [prefix + start for start, _ in starts] + [token_range(prefix)[1]]
             if bounds[0] != prefix or any(low >= high for low, high in pairwise(bounds)):
-                raise ValueError("the segments are not in order")
+                raise ValueError("the subranges are not in order")
         except (DecodeError, ValueError, OverflowError):
             raise MalformedRequest("cursor must be the cursor of an earlier reply") from None
         pairs = zip(pairwise(bounds), starts, strict=True)
-        return cls(scope, identity, [Segment(*ends, point) for ends, (_, point) in pairs], turn)
+        return cls(scope, identity, [Subrange(*ends, point) for ends, (_, point) in pairs], turn)
 
-    def replaced(self, segments: Sequence[Segment]) -> Cursor:
-        """Return the cursor with these ascending segments in place of what it has for their tokens."""
-        bounds = [bound for start, end, _ in segments for bound in (start, end)]
-        kept = [s for s in cut(self.segments, bounds) if bisect_right(bounds, s.start) % 2 == 0]
-        return replace(self, segments=sorted([*kept, *segments], key=lambda s: s.start))
+    def replaced(self, subranges: Sequence[Subrange]) -> Cursor:
+        """Return the cursor with these ascending subranges in place of what it has for their tokens."""
+        bounds = [bound for start, end, _ in subranges for bound in (start, end)]
+        kept = [s for s in divided(self.subranges, bounds) if bisect_right(bounds, s.start) % 2 == 0]
+        return replace(self, subranges=sorted([*kept, *subranges], key=lambda s: s.start))
 
     def has_reached(self, goal: Cursor) -> bool:
         """Return whether this cursor is at or after another one of the same keys, for every key.
 
         A range that was created again may have a lower epoch than before, so the map versions are compared too.
         """
-        starts = sorted({s.start for s in [*self.segments, *goal.segments]})
-        points = [(point_at(self.segments, start), point_at(goal.segments, start)) for start in starts]
+        starts = sorted({s.start for s in [*self.subranges, *goal.subranges]})
+        points = [(point_at(self.subranges, start), point_at(goal.subranges, start)) for start in starts]
         is_behind = any(not own or not other or own[:2] < other[:2] or own[2] < other[2] for own, other in points)
         return self.identity == goal.identity and not is_behind
 
@@ -145,11 +145,11 @@ class Cursor:
         their versions.
         """
         token = self.prefix + position_of(keyspace_in(self.prefix)[1], key)
-        reached = point_at(later.segments, token)
+        reached = point_at(later.subranges, token)
         assert reached is not None
-        bounds = sorted({token + b"\0", *[s.start for s in later.segments]})
-        own = [s for s in cut(self.segments, bounds) if point_at(later.segments, s.start) == reached]
-        if point_at(self.segments, token) is None:
+        bounds = sorted({token + b"\0", *[s.start for s in later.subranges]})
+        own = [s for s in divided(self.subranges, bounds) if point_at(later.subranges, s.start) == reached]
+        if point_at(self.subranges, token) is None:
             own = [s._replace(point=reached) for s in own if s.point is None and s.start <= token]
         else:
             point = (version[0], version[1], reached[2])
@@ -162,28 +162,28 @@ def scope_of(keyspace: str, keys: tuple[bytes, bytes | None]) -> int:
     return crc32(repr((keyspace, keys)).encode())
 
 
-def point_at(segments: Sequence[Segment], token: bytes) -> Point | None:
-    """Return the point of the segment that contains the token, or None if there is no such segment."""
-    at = bisect_right(segments, token, key=lambda segment: segment.start)
-    return segments[at - 1].point if at and token < segments[at - 1].end else None
+def point_at(subranges: Sequence[Subrange], token: bytes) -> Point | None:
+    """Return the point of the subrange that contains the token, or None if there is no such subrange."""
+    at = bisect_right(subranges, token, key=lambda subrange: subrange.start)
+    return subranges[at - 1].point if at and token < subranges[at - 1].end else None
 
 
-def cut(segments: Iterable[Segment], bounds: Sequence[bytes]) -> list[Segment]:
-    """Split the segments at these ascending tokens."""
-    pieces: list[Segment] = []
-    for start, end, point in segments:
+def divided(subranges: Iterable[Subrange], bounds: Sequence[bytes]) -> list[Subrange]:
+    """Split the subranges at these ascending tokens."""
+    pieces: list[Subrange] = []
+    for start, end, point in subranges:
         inner = dict.fromkeys(bounds[bisect_right(bounds, start) : bisect_left(bounds, end)])
-        pieces += [Segment(low, high, point) for low, high in pairwise([start, *inner, end])]
+        pieces += [Subrange(low, high, point) for low, high in pairwise([start, *inner, end])]
     return pieces
 
 
-def joined(segments: Iterable[Segment]) -> list[Segment]:
-    """Merge adjacent segments that have the same point."""
-    merged: list[Segment] = []
-    for segment in segments:
-        if merged and (merged[-1].end, merged[-1].point) == (segment.start, segment.point):
-            segment = segment._replace(start=merged.pop().start)
-        merged.append(segment)
+def joined(subranges: Iterable[Subrange]) -> list[Subrange]:
+    """Merge adjacent subranges that have the same point."""
+    merged: list[Subrange] = []
+    for subrange in subranges:
+        if merged and (merged[-1].end, merged[-1].point) == (subrange.start, subrange.point):
+            subrange = subrange._replace(start=merged.pop().start)
+        merged.append(subrange)
     return merged
 
 

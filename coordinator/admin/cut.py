@@ -19,7 +19,7 @@ from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
 from bus_kv.protocol.ranges import token_range
 from bus_kv.protocol.shard_map import GroupState, ShardMap
-from bus_kv.protocol.watch import BEGINNING, Cursor, Segment, scope_of
+from bus_kv.protocol.watch import BEGINNING, Cursor, Subrange, scope_of
 from coordinator.view import ClusterView
 
 Result: TypeAlias = TakenCut | BusKVError
@@ -110,11 +110,11 @@ class _Cut:
         keyspaces = {}
         for name in sorted(map.keyspaces.keys() - map.staged.keys()):
             keyspace = map.keyspaces[name]
-            segments = [
-                Segment(*token_range(keyspace.prefix, start, end), replies[group].point)
+            subranges = [
+                Subrange(*token_range(keyspace.prefix, start, end), replies[group].point)
                 for start, end, group, _ in map.group_ranges(name)
             ]
-            empty = [Segment(*token_range(keyspace.prefix), BEGINNING)]
+            empty = [Subrange(*token_range(keyspace.prefix), BEGINNING)]
             cursor = Cursor(scope_of(name, (b"", None)), keyspace.identity, empty)
             shards = map.ordered(name)
             bounds = [s.start for s in shards[1:] if keyspace.policy == "range" and not s.is_auto]
@@ -123,7 +123,7 @@ class _Cut:
                 shards=len(shards),
                 split_at=bounds,
                 restored=bool(keyspace.is_restored),
-                cursor=cursor.replaced(segments).encode(),
+                cursor=cursor.replaced(subranges).encode(),
             )
         recovered = max([group.recovered for group in map.groups.values()], default=0)
         return TakenCut(self._time_ms, recovered, keyspaces)

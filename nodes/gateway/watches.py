@@ -24,7 +24,7 @@ from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.requests import KeyRange
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records, suspect_after_ns
-from bus_kv.protocol.watch import BEGINNING, FROM_BEGINNING, ChangesRequest, Cursor, Read, Segment, Wait
+from bus_kv.protocol.watch import BEGINNING, FROM_BEGINNING, ChangesRequest, Cursor, Read, Subrange, Wait
 from bus_kv.routing.router import being_replaced, no_keyspace
 from nodes.context import Context
 from nodes.groups.changes import Feeds, as_message
@@ -34,9 +34,9 @@ from nodes.kv.request import ReplyTo
 
 REPLY_NS = 1_000_000
 WAITER_NS = 500_000
-SEGMENT_NS = 20_000
+SUBRANGE_NS = 20_000
 TICK_NS_MAX = 500 * MILLISECOND_NS
-"""Each reply, waiter and swept segment delays the next tick by this much, up to the maximum."""
+"""Each reply, waiter and swept subrange delays the next tick by this much, up to the maximum."""
 RETRY_NS = 20 * MILLISECOND_NS
 """Pause after both a follower and the primary have refused a read. It grows with the number of failures."""
 AVOID_KEEPALIVES = 5
@@ -44,21 +44,21 @@ AVOID_KEEPALIVES = 5
 LATE_NS = 2 * TICK_NS_MAX
 """A member that is this late with its wake-up counts as silent."""
 PAGES_MAX = 16
-"""Each page of values adds a segment. After this many, the changes are read, which joins the segments again."""
+"""Each page of values adds a subrange. After this many, the changes are read, which joins the subranges again."""
 PAGE_BYTES = 6 * KEY_BYTES_MAX
-"""A small message allows one such page per this many bytes. A `Read` has the bound of each segment twice."""
+"""A small message allows one such page per this many bytes. A `Read` has the bound of each subrange twice."""
 
 
 class _Leg(NamedTuple):
-    """The segments of one group. Those of a moving shard are a leg of their own, which `recipient` may have by now."""
+    """The subranges of one group. Those of a moving shard are a leg of their own, which `recipient` may have by now."""
 
     group: str
     recipient: str
-    segments: tuple[Segment, ...]
+    subranges: tuple[Subrange, ...]
 
     @property
     def name(self) -> str:
-        return f"{self.group}/{self.recipient}/{self.segments[0].point is None}"
+        return f"{self.group}/{self.recipient}/{self.subranges[0].point is None}"
 
 
 @dataclass(slots=True, eq=False)
@@ -72,8 +72,8 @@ class _Poll:
     clients: list[ReplyTo] = field(default_factory=list)
     legs: list[_Leg] = field(default_factory=list)
     """The legs that this sweep has yet to read."""
-    swept: list[tuple[str, str, list[Segment]]] = field(default_factory=list)
-    """(group, member, segments) of the legs that had no changes."""
+    swept: list[tuple[str, str, list[Subrange]]] = field(default_factory=list)
+    """(group, member, subranges) of the legs that had no changes."""
     read: Read | None = None
     """The read in flight, or the one that failed last."""
     node: str = ""
@@ -94,8 +94,8 @@ class _Wait:
     after: Version
     member: str
     until_ns: int
-    polls: list[tuple[_Poll, list[Segment]]]
-    """Each poll with its segments in the member's group."""
+    polls: list[tuple[_Poll, list[Subrange]]]
+    """Each poll with its subranges in the member's group."""
 
 
 class Watches:
@@ -144,7 +144,7 @@ class Watches:
         node, request = self._node, poll.request
         poll.give_up_ns = poll.give_up_ns or node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         poll.swept = []
-        if any(version > node.map.map_version for *_, version in points_of(poll.cursor.segments)):
+        if any(version > node.map.map_version for *_, version in points_of(poll.cursor.subranges)):
             node.fetch_map()
         try:
             if request.cursor is None and poll.cursor is poll.given:  # the keyspace may be new
@@ -156,16 +156,16 @@ class Watches:
             else:
                 self._reply(poll, error)
             return
-        self._delay_tick(SEGMENT_NS * len(poll.cursor.segments))
-        begun = [leg for leg in legs if leg.segments[0].point is not None]
-        unread = [leg for leg in legs if leg.segments[0].point is None]
+        self._delay_tick(SUBRANGE_NS * len(poll.cursor.subranges))
+        begun = [leg for leg in legs if leg.subranges[0].point is not None]
+        unread = [leg for leg in legs if leg.subranges[0].point is None]
         if request.cursor is None and not request.values:
             poll.legs = unread
         else:
             first = poll.cursor.turn % max(len(begun), 1)
             poll.legs = begun[first:] + begun[:first]
             pages_max = min(PAGES_MAX, node.sizes.message // PAGE_BYTES)
-            if unread and len({*points_of(poll.cursor.segments)}) < len(begun) + pages_max:
+            if unread and len({*points_of(poll.cursor.subranges)}) < len(begun) + pages_max:
                 poll.legs = []
             poll.legs += unread[:1]
         self._read_next(poll)
@@ -190,11 +190,11 @@ class Watches:
             self._fail(poll, f"group {leg.group} is gone")
             return
         values = request.values or request.cursor is not None
-        segments = leg.segments[:1] if values and leg.segments[0].point is None else leg.segments
+        subranges = leg.subranges[:1] if values and leg.subranges[0].point is None else leg.subranges
         poll.read = read = Read(
-            group.id, segments, request.keys, values, request.limit, request.keys_only, request.details
+            group.id, subranges, request.keys, values, request.limit, request.keys_only, request.details
         )
-        is_for_primary = segments[0].point is None or failures % 2 == 1
+        is_for_primary = subranges[0].point is None or failures % 2 == 1
         poll.node = member = self._member(group, is_for_primary, poll.id + failures // 2)
         on_answer = bind(self._on_answer, poll, read, member)
         if member == node.config.id:
@@ -270,13 +270,13 @@ class Watches:
         poll.give_up_ns = 0
         until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
         self.timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
-        for group, member, segments in poll.swept:
-            name, after = (group, poll.cursor.prefix, request.keys), min(points_of(segments))[:2]
+        for group, member, subranges in poll.swept:
+            name, after = (group, poll.cursor.prefix, request.keys), min(points_of(subranges))[:2]
             known = self._waits.get(name)
             if known and known.after <= after and node.now_ns < known.until_ns <= until_ns:
-                known.polls.append((poll, segments))
+                known.polls.append((poll, subranges))
                 continue
-            self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, segments)])
+            self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, subranges)])
             wait = Wait(*name, after, until_ns - node.now_ns)
             on_woken = bind(self._on_woken, name, shared)
             if member == node.config.id:
@@ -289,10 +289,10 @@ class Watches:
         if self._waits.get(name) is shared:
             del self._waits[name]
         quiet = reply.quiet if isinstance(reply, Woken) else shared.after
-        for poll, segments in shared.polls:
-            # Only a poll that still waits since the same sweep is at these segments.
-            if poll.clients and not poll.give_up_ns and any(s is segments for *_, s in poll.swept):
-                skipped = [s._replace(point=max(s.point, (*quiet, s.point[2]))) for s in segments if s.point]
+        for poll, subranges in shared.polls:
+            # Only a poll that still waits since the same sweep is at these subranges.
+            if poll.clients and not poll.give_up_ns and any(s is subranges for *_, s in poll.swept):
+                skipped = [s._replace(point=max(s.point, (*quiet, s.point[2]))) for s in subranges if s.point]
                 poll.cursor = poll.cursor.replaced(skipped)
                 self.due[poll] = None
 
@@ -373,7 +373,7 @@ class Watches:
             change.details = {**(change.details or {}), "shard": shard.id if shard else None}
         start = poll.given.encode() if poll.request.cursor in (None, FROM_BEGINNING) else ""
         while True:
-            is_current = all(segment.point is not None for segment in cursor.segments)
+            is_current = all(subrange.point is not None for subrange in cursor.subranges)
             reply = ChangesReply(
                 changes=changes, cursor=cursor.encode(), current=is_current, start=start, lag_ms=lag_ms
             )
@@ -396,7 +396,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
     scope = watch.scope_of(request.keyspace, request.keys)
     if request.cursor is None or request.cursor == FROM_BEGINNING:
         point = None if request.cursor is None else BEGINNING
-        return Cursor(scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), point)])
+        return Cursor(scope, keyspace.identity, [Subrange(*token_range(keyspace.prefix), point)])
     cursor = Cursor.decode(request.cursor)
     if cursor.scope != scope:
         raise MalformedRequest("cursor must come from a watch of the same keyspace and prefix or key")
@@ -411,25 +411,25 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if request.keyspace in map.rename_targets:
         raise being_replaced(request.keyspace)
     if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
-        anew = Cursor(cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)])
+        anew = Cursor(cursor.scope, keyspace.identity, [Subrange(*token_range(keyspace.prefix), BEGINNING)])
         raise _too_old("the cursor is from a deleted or replaced keyspace of this name, or from another cluster", anew)
     low, high = watch.watched_tokens(keyspace.prefix, request.keys)
     group_ranges = [token_range(keyspace.prefix, s.start, s.end) for s in map.group_ranges(request.keyspace)]
     bounds = [bound for pair in group_ranges for bound in pair if low < bound < high]
-    if any(not low < segment.start < high for segment in watch.joined(cursor.segments)[1:]):
+    if any(not low < subrange.start < high for subrange in watch.joined(cursor.subranges)[1:]):
         raise MalformedRequest("cursor must be the cursor of an earlier reply")
 
-    owned: dict[tuple[str, str, bool], list[Segment]] = {}
+    owned: dict[tuple[str, str, bool], list[Subrange]] = {}
     gaps, is_deleted = [], False
-    for segment in watch.cut(watch.joined(cursor.segments), bounds):
-        start, end, point = segment
+    for subrange in watch.divided(watch.joined(cursor.subranges), bounds):
+        start, end, point = subrange
         shard = map.shard_at(request.keyspace, max(start, low)[PREFIX_BYTES:])
         if shard is not None and shard.state is not ShardState.DELETED:
-            owned.setdefault((shard.group, shard.taker, point is None), []).append(segment)
+            owned.setdefault((shard.group, shard.taker, point is None), []).append(subrange)
         elif point is not None and point[2] > map.map_version:
             raise ShardUnavailable("this node has an older map")
         else:
-            gaps.append(Segment(start, end, BEGINNING))
+            gaps.append(Subrange(start, end, BEGINNING))
             is_deleted |= point not in (None, BEGINNING)
     cursor = cursor.replaced(gaps) if gaps else cursor
     if is_deleted:
@@ -437,10 +437,10 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     return cursor, [_Leg(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
 
 
-def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
-    """Return whether the segments cover the tokens of the read. Only those after a page may lack a point."""
-    tokens, asked = [watch.joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)]
-    return tokens == asked and segments[0].point is not None
+def _is_answer_to(read: Read, subranges: list[Subrange]) -> bool:
+    """Return whether the subranges cover the tokens of the read. Only those after a page may lack a point."""
+    tokens, asked = [watch.joined([s._replace(point=None) for s in own]) for own in (subranges, read.segments)]
+    return tokens == asked and subranges[0].point is not None
 
 
 def _too_old(reason: str, cursor: Cursor, since: int | None = None) -> BusKVError:

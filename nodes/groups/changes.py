@@ -13,7 +13,7 @@ from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.watch import Point, Read, Segment, Wait, cut, watched_tokens
+from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, watched_tokens
 from nodes.context import Context
 from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
@@ -68,7 +68,7 @@ class Feeds:
         """Answer another node's read. Raises MalformedRequest."""
         bounds = [bound for start, end, _ in read.segments for bound in (start, end)]
         if len(bounds[0]) < PREFIX_BYTES or bounds[0][0] == 0xFF or bounds != sorted(bounds):
-            raise MalformedRequest("the segments are not ascending tokens")
+            raise MalformedRequest("the subranges are not ascending tokens")
         self.read(read, lambda result: reply(as_message(result)))
 
     def read(self, read: Read, respond: Respond) -> None:
@@ -79,7 +79,7 @@ class Feeds:
             return
         low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
         if not all(max(start, low) < min(end, high) for start, end, _ in read.segments):
-            respond(MalformedRequest("a segment has none of the watched keys"))
+            respond(MalformedRequest("a subrange has none of the watched keys"))
             return
         if len(points) == len(read.segments):
             self._watch(replica)
@@ -175,8 +175,8 @@ def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Resp
         respond(outside(read.group))
         return
     now: Point = (*replica.log.tail.base, replica.store.ranges.committed_version)
-    segments = [Segment(start, end, now) for start, end, _ in read.segments]
-    result: KeyChanges | BusKVError = KeyChanges([], segments, 0)
+    subranges = [Subrange(start, end, now) for start, end, _ in read.segments]
+    result: KeyChanges | BusKVError = KeyChanges([], subranges, 0)
     if points := points_of(read.segments):
         # A range that was created again may be in a group with a lower epoch.
         checked, reason = checked_points(read, replica.store.flusher.end)
@@ -187,7 +187,7 @@ def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Resp
 
 
 def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
-    """Scan a page of the first segment at QUORUM. The tokens of the page get the position at which it was read."""
+    """Scan a page of the first subrange at QUORUM. The tokens of the page get the position at which it was read."""
 
     def on_page(request: Request, page: GroupResult) -> None:
         if isinstance(page, BusKVError):
@@ -196,7 +196,7 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
         assert isinstance(page, dict)
         assert "items" in page
         following = page["next"]
-        done, *rest = cut(read.segments[:1], [following] if following and following < tokens[1] else [])
+        done, *rest = divided(read.segments[:1], [following] if following and following < tokens[1] else [])
         values = [
             KeyChange(
                 op="put",

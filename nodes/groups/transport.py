@@ -59,7 +59,7 @@ class Transport:
 
     # ---- replies that are larger than a message ----
 
-    # A large value may come with a watch's segments, or in JSON for a client (slices.py). And after the NATS server's
+    # A large value may come with a watch's subranges, or in JSON for a client (slices.py). And after the NATS server's
     # max_payload was reduced, a replica that lacks an older, larger entry still has to catch up.
 
     def fitting(self, body: bytes) -> bytes:

@@ -14,7 +14,7 @@ from bus_kv.protocol.batch import Version
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from bus_kv.protocol.watch import BEGINNING, Point, Read, Segment, cut, joined, point_at, watched_tokens
+from bus_kv.protocol.watch import BEGINNING, Point, Read, Subrange, divided, joined, point_at, watched_tokens
 from nodes.kv.ownership import outside
 from nodes.kv.purges import without_purged
 from nodes.kv.recent import Keys
@@ -55,17 +55,17 @@ class Changes:
             respond(outside(store.group))
             return
 
-        segments, lowest = [*read.segments], min(points_of(read.segments))[:2]
+        subranges, lowest = [*read.segments], min(points_of(read.segments))[:2]
         # The buffer begins after the last change of ranges, so a point in it has no earlier owner to consider.
         if lowest[0] != mark.epoch or lowest < store.recent.after:
-            segments, reason = checked_points(read, mark)
+            subranges, reason = checked_points(read, mark)
             if reason:
-                respond(lost_changes(read, segments, reason))
+                respond(lost_changes(read, subranges, reason))
                 return
-            lowest = min(points_of(segments))[:2]
+            lowest = min(points_of(subranges))[:2]
         if lowest >= store.recent.after:
             rows, reached = _in_memory(store, read, lowest)
-            respond(_reply(store, read, segments, rows, reached))
+            respond(_reply(store, read, subranges, rows, reached))
             return
 
         sharing = self._waiting.get(read, [])
@@ -74,9 +74,9 @@ class Changes:
             return
         self._waiting[read] = [*sharing, respond]
         if not sharing:
-            self._read_disk(read, segments, lowest)
+            self._read_disk(read, subranges, lowest)
 
-    def _read_disk(self, read: Read, segments: list[Segment], after: Version) -> None:
+    def _read_disk(self, read: Read, subranges: list[Subrange], after: Version) -> None:
         store, mark, losses = self._store, self._store.flusher.end, self._store.ranges.losses
         flushed = store.flusher.mark
 
@@ -94,8 +94,8 @@ class Changes:
             else:
                 forgotten, rows = page
                 reached = rows[-1][:2] if query.goes_on(rows) else query.last
-                missing = _missing(read, segments, mark, forgotten)
-                result = missing or _reply(store, read, segments, rows, reached)
+                missing = _missing(read, subranges, mark, forgotten)
+                result = missing or _reply(store, read, subranges, rows, reached)
             for respond in self._waiting.pop(read):
                 respond(result)
 
@@ -118,13 +118,13 @@ class Changes:
 
 
 def tokens_of(read: Read) -> Ranges:
-    """Return the watched tokens of a read. Its outer segments extend to the ends of the keyspace."""
+    """Return the watched tokens of a read. Its outer subranges extend to the ends of the keyspace."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     return Ranges.of([(max(start, low), min(end, high)) for start, end, _ in read.segments])
 
 
-def points_of(segments: Iterable[Segment]) -> list[Point]:
-    return [point for _, _, point in segments if point is not None]
+def points_of(subranges: Iterable[Subrange]) -> list[Point]:
+    return [point for _, _, point in subranges if point is not None]
 
 
 def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[ChangeRow], Version]:
@@ -141,14 +141,14 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Chang
 
 
 def _reply(
-    store: Store, read: Read, segments: list[Segment], rows: Iterable[ChangeRow], reached: Version
+    store: Store, read: Read, subranges: list[Subrange], rows: Iterable[ChangeRow], reached: Version
 ) -> KeyChanges | BusKVError:
     """Build a reply from the rows up to `reached`, or from as many as fit. Skip those that were delivered (W1)."""
     mark, room = store.flusher.end, store.sizes.page
     changes: list[KeyChange] = []
     rows, logged_purges = without_purged(rows, store.purges.applied), store.purges.logged
     for epoch, seq, token, value, kind, outcome, time_ms, expires_at, details in rows:
-        point = point_at(segments, token)
+        point = point_at(subranges, token)
         if point is None or (epoch, seq) <= point[:2]:
             continue
         is_put = outcome not in b.REMOVED
@@ -184,28 +184,28 @@ def _reply(
     if reached < (mark.epoch, mark.last):
         lag_ms = max(1, mark.time_ms - (changes[-1].time or 0) if changes else 0)
     point = (*reached, mark.ranges_version)
-    advanced = [Segment(start, end, max(old or point, point)) for start, end, old in segments]
+    advanced = [Subrange(start, end, max(old or point, point)) for start, end, old in subranges]
     return KeyChanges(changes, joined(advanced), lag_ms)
 
 
 # ---- the past of the ranges ----
 
 
-def _by_origin(read: Read, segments: Iterable[Segment], mark: Watermark) -> list[tuple[Segment, Origin]]:
-    """Split the segments so that the watched tokens of each piece have one origin."""
+def _by_origin(read: Read, subranges: Iterable[Subrange], mark: Watermark) -> list[tuple[Subrange, Origin]]:
+    """Split the subranges so that the watched tokens of each piece have one origin."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     origins = iter(mark.origins)
     origin, pieces = next(origins), []
-    for piece in cut(segments, [o.start for o in mark.origins if low < o.start < high]):
+    for piece in divided(subranges, [o.start for o in mark.origins if low < o.start < high]):
         while origin.end <= max(piece.start, low):
             origin = next(origins)
         pieces.append((piece, origin))
     return pieces
 
 
-def checked_points(read: Read, mark: Watermark) -> tuple[list[Segment], str]:
-    """Return the segments at the points from which their history continues, and why some had to move back or on."""
-    ends, segments, reason = _epoch_ends(mark), [], ""
+def checked_points(read: Read, mark: Watermark) -> tuple[list[Subrange], str]:
+    """Return the subranges at the points from which their history continues, and why some had to move back or on."""
+    ends, subranges, reason = _epoch_ends(mark), [], ""
     for (start, end, point), origin in _by_origin(read, read.segments, mark):
         epoch, seq, ranges_version = point = point or BEGINNING
         if epoch and ranges_version < origin.created:
@@ -215,8 +215,8 @@ def checked_points(read: Read, mark: Watermark) -> tuple[list[Segment], str]:
             point, reason = (*kept, ranges_version), reason or RECOVERED
         if origin.left <= point[:2] < origin.arrived:  # no group owned the range in between
             point = (*origin.arrived, mark.ranges_version)
-        segments.append(Segment(start, end, point))
-    return segments, reason
+        subranges.append(Subrange(start, end, point))
+    return subranges, reason
 
 
 def _epoch_ends(mark: Watermark) -> dict[int, int]:
@@ -234,17 +234,17 @@ def _section_end(flushed: Watermark, after: Version) -> Version:
     return epoch, min(first + SECTION_SEQS, end - 1)
 
 
-def _missing(read: Read, segments: list[Segment], mark: Watermark, forgotten: list[Forgotten]) -> KeyChanges | None:
-    """Return `lost_changes` if retention has deleted changes after a segment's point."""
+def _missing(read: Read, subranges: list[Subrange], mark: Watermark, forgotten: list[Forgotten]) -> KeyChanges | None:
+    """Return `lost_changes` if retention has deleted changes after a subrange's point."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     kept, times_ms = [], []
-    for (start, end, point), origin in _by_origin(read, segments, mark) if forgotten else ():
+    for (start, end, point), origin in _by_origin(read, subranges, mark) if forgotten else ():
         for row in forgotten:
             overlaps = max(start, low) < row.high and row.low < min(end, high)
             if overlaps and row.created == origin.created and point and point[:2] < row.version:
                 point = (*min(row.version, (mark.epoch, mark.last)), mark.ranges_version)
                 times_ms.append(row.time_ms)
-        kept.append(Segment(start, end, point))
+        kept.append(Subrange(start, end, point))
     if not times_ms:
         return None
     age_s = max(mark.time_ms - max(times_ms), 0) // 1000
@@ -252,9 +252,9 @@ def _missing(read: Read, segments: list[Segment], mark: Watermark, forgotten: li
     return lost_changes(read, kept, reason, max(times_ms))
 
 
-def lost_changes(read: Read, segments: list[Segment], reason: str, since: int | None = None) -> KeyChanges:
-    """Return the reply to a read that cannot continue without a gap. `segments` are the points after the gap."""
-    moved = [s.point for s in segments if s.point and s.point != point_at(read.segments, s.start)]
+def lost_changes(read: Read, subranges: list[Subrange], reason: str, since: int | None = None) -> KeyChanges:
+    """Return the reply to a read that cannot continue without a gap. `subranges` are the points after the gap."""
+    moved = [s.point for s in subranges if s.point and s.point != point_at(read.segments, s.start)]
     epoch, seq, _ = max(moved, default=BEGINNING)
     reason += f"; there are changes after version [{epoch}, {seq}]"
-    return KeyChanges([], joined(segments), 0, reason, since)
+    return KeyChanges([], joined(subranges), 0, reason, since)

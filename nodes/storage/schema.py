@@ -83,8 +83,8 @@ INSERT INTO state.meta VALUES ('listed_lot', '0');
 For spaces and owners see state/layout.py, and for `txns` see `_decisions` in state/flush.py. For the last four tables
 see values.py, history.py and purges.py in state/.
 
-A *lot* is the history that one flush or chunk added to a space. `lots` stores its highest version and time, the rows
-`written` and their bytes, and the `share` of them that has not been deleted as dead.
+A *segment* (`lot` on disk) is the history that one flush or chunk added to a space (`space`). `lots` stores its
+highest version and time, the rows `written` and their bytes, and the `share` of them that is not deleted yet.
 """
 
 REQUEST_KEY = ("epoch", "first_seq", "client", "first")

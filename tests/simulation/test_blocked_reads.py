@@ -57,7 +57,7 @@ def test_a_request_sees_the_write(stage: Stage, verb: str, fields: dict[str, Any
 
 def test_a_watch_begins_after_the_write(stage: Stage) -> None:
     cursor = Cursor.decode(stage.request("changes")["cursor"])
-    point = point_at(cursor.segments, stage.cluster.token_of(b"z", "default"))
+    point = point_at(cursor.subranges, stage.cluster.token_of(b"z", "default"))
     assert point is not None
     assert [*point[:2]] >= stage.request("get", key="z")["version"]
 

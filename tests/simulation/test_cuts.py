@@ -103,7 +103,7 @@ def test_a_cut_has_no_part_of_a_transaction_that_begins_after_the_drain(
     stage.client.schedule()
     stage.until(lambda: "cut" in stage.outcomes and sent[0] in stage.outcomes, "the cut and the transaction")
 
-    cut = Cut(0, 0, list(Cursor.decode(stage.outcomes["cut"]["keyspaces"]["default"]["cursor"]).segments))
+    cut = Cut(0, 0, list(Cursor.decode(stage.outcomes["cut"]["keyspaces"]["default"]["cursor"]).subranges))
     versions = {key: tuple(stage.request("get", key=key)["version"]) for key in KEYS}
     inside = [cut.has(cluster.token_of(key.encode(), "default"), version) for key, version in versions.items()]
     assert inside == [has_bug, False]

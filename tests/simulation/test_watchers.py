@@ -61,8 +61,8 @@ def buffer_across_a_gain(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         changes,
         "_by_origin",
-        lambda _, segments, mark: [
-            (segment, mark.origins[0]._replace(created=0, left=(0, 0), arrived=(0, 0))) for segment in segments
+        lambda _, subranges, mark: [
+            (subrange, mark.origins[0]._replace(created=0, left=(0, 0), arrived=(0, 0))) for subrange in subranges
         ],
     )
 

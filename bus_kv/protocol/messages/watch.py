@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from bus_kv.protocol.codec import Count, Position, TimeMs
 from bus_kv.protocol.messages.base import Message, NodeRequest
-from bus_kv.protocol.watch import Read, Segment, Wait
+from bus_kv.protocol.watch import Read, Subrange, Wait
 
 
 class KeyChange(Struct, kw_only=True, omit_defaults=True, gc=False):
@@ -40,8 +40,8 @@ class ChangesReply(Struct, kw_only=True, omit_defaults=True, rename={"start": "f
 
 class KeyChanges(Message, tag="changes"):
     changes: list[KeyChange]
-    segments: list[Segment]
-    """The segments of the read at their new points."""
+    segments: list[Subrange]
+    """The subranges of the read at their new points."""
     lag_ms: Count
     """0 if the read has reached the end of the log."""
     lost: str = ""

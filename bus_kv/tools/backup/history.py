@@ -41,8 +41,8 @@ def _is_same(saved: Saved, now: KeyspaceAtCut) -> bool:
 
 
 def _owned(cursor: str) -> Ranges:
-    segments = Cursor.decode(cursor).segments
-    return Ranges.of([(start, end) for start, end, point in segments if point != BEGINNING])
+    subranges = Cursor.decode(cursor).subranges
+    return Ranges.of([(start, end) for start, end, point in subranges if point != BEGINNING])
 
 
 def usable_chains(

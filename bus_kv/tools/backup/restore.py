@@ -160,7 +160,7 @@ async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: 
             return own
     newest = await asyncio.to_thread(folder.newest_readable) or manifest
     cursors = [Cursor.decode(saved.cursor) for saved in (*known, *newest.keyspaces.values())]
-    epochs = [segment.point[0] for cursor in cursors for segment in cursor.segments if segment.point]
+    epochs = [subrange.point[0] for cursor in cursors for subrange in cursor.subranges if subrange.point]
     # An earlier restore of this backup may have filled a cluster that is lost too. Time orders the two.
     age_s = min(max(int(time.time() - newest.time_ms / 1000), 0), AGE_S_MAX)
     return max([own, *[epoch + EPOCH_MARGIN + age_s for epoch in epochs]])

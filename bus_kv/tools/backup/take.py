@@ -21,7 +21,7 @@ from bus_kv.protocol.admin_replies import TakenCut
 from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.ranges import keyspace_in, position_of
-from bus_kv.protocol.watch import BEGINNING, Cursor, cut, joined, point_at
+from bus_kv.protocol.watch import BEGINNING, Cursor, divided, joined, point_at
 from bus_kv.runtime.clock import time_text
 from bus_kv.tools.backup.export import export, keep_cut, refresh_scans, refreshed
 from bus_kv.tools.backup.folder import (
@@ -283,7 +283,7 @@ class Backup:
         name, policy = files.keyspace, keyspace_in(end.prefix)[1]
 
         def is_inside(change: Change) -> bool:
-            point = point_at(end.segments, end.prefix + position_of(policy, change.key))
+            point = point_at(end.subranges, end.prefix + position_of(policy, change.key))
             return change.version <= (point or BEGINNING)[:2]
 
         watch = self._db.watch(keyspace=name, since=since, details=self._details)
@@ -372,20 +372,20 @@ class Backup:
 
 def _resumed(saved: Saved | None, end: Cursor) -> tuple[str, str | None]:
     """Return the cursor at which the changes after a backup begin, and why those that it skips are gone."""
-    beginning = replace(end, segments=[segment._replace(point=BEGINNING) for segment in end.segments])
+    beginning = replace(end, subranges=[subrange._replace(point=BEGINNING) for subrange in end.subranges])
     since = Cursor.decode(saved.cursor) if saved else beginning
     if (since.prefix, since.identity) != (end.prefix, end.identity):
         return beginning.encode(), REPLACED
-    kept = since.replaced([segment for segment in end.segments if segment.point == BEGINNING])
-    return kept.encode(), None if joined(kept.segments) == joined(since.segments) else "one of its shards was deleted"
+    kept = since.replaced([subrange for subrange in end.subranges if subrange.point == BEGINNING])
+    return kept.encode(), None if joined(kept.subranges) == joined(since.subranges) else "one of its shards was deleted"
 
 
 def _has_reached(cursor: Cursor, end: Cursor) -> bool:
     """Return whether a watch has delivered everything up to a cut. Raises CursorTooOld."""
     if (cursor.prefix, cursor.identity) != (end.prefix, end.identity):
         raise CursorTooOld(REPLACED)
-    for segment in cut(cursor.segments, [segment.start for segment in end.segments]):
-        own, wanted = segment.point or BEGINNING, point_at(end.segments, segment.start) or BEGINNING
+    for subrange in divided(cursor.subranges, [subrange.start for subrange in end.subranges]):
+        own, wanted = subrange.point or BEGINNING, point_at(end.subranges, subrange.start) or BEGINNING
         if wanted == BEGINNING != own:
             raise CursorTooOld("one of its shards was deleted or created")
         # With an older map version the point may lie in a range that was deleted and created again.

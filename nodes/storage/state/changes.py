@@ -22,7 +22,7 @@ SPANS_MAX = 8
 
 def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> Iterator[ChangeRow]:
     """Yield up to `query.limit` rows. Call this in a transaction. Raises duckdb.Error."""
-    spans = _lot_spans(db, scope, query)
+    spans = _segment_spans(db, scope, query)
     if not spans:
         return
     oplog = " UNION ALL ".join([f"FROM {rows_of(scope, 'oplog')} WHERE lot BETWEEN {a} AND {z}" for a, z in spans])
@@ -46,13 +46,13 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
         versions, count = versions[count:], 2 * count
 
 
-def _lot_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> list[tuple[int, int]]:
-    """Return disjoint spans of the lots that may have a query's versions.
+def _segment_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> list[tuple[int, int]]:
+    """Return disjoint spans of the segments that may have a query's versions.
 
     Zone maps cannot find them, because the groups of a node share row groups. The flushes of one owner have ascending
-    versions, so its span ends with the first lot that reaches the last version.
+    versions, so its span ends with the first segment that reaches the last version.
     """
-    is_own = f"list_contains({[segment.space for segment in scope.segments]}::INTEGER[], space)"
+    is_own = f"list_contains({[row_set.space for row_set in scope.row_sets]}::INTEGER[], space)"
     is_last = f"NOT is_loaded AND NOT {up_to((query.last[0], query.last[1] - 1))}"
     statement = (
         f"SELECT min(lot), coalesce(min(lot) FILTER ({is_last}), max(lot)) FROM state.lots "

@@ -150,8 +150,8 @@ class StateFile:
                     if not mark.last:  # an incomplete snapshot
                         (self.drop if is_detached(name) else self.clear)(name)
                 listed = "SELECT value::BIGINT FROM state.meta WHERE name = 'listed_lot'"
-                last_lot = scalar(self._instance, f"SELECT greatest(max(lot), ({listed})) FROM state.lots")
-                self.lots = count((last_lot or 0) + 1)
+                last_segment = scalar(self._instance, f"SELECT greatest(max(lot), ({listed})) FROM state.lots")
+                self.segments = count((last_segment or 0) + 1)
         except DiskError:
             self.close()
             raise
@@ -306,7 +306,7 @@ class StateFile:
                 if room <= 0:
                     return False
         self._dead_from = {}
-        recount_lots(db, f"space = {space}")
+        recount_segments(db, f"space = {space}")
         return True
 
     def fetch(self, statement: str) -> list[Any]:
@@ -374,8 +374,8 @@ def transaction(db: DuckDBPyConnection, read_only: bool = False) -> Iterator[Non
         raise
 
 
-def recount_lots(db: DuckDBPyConnection, here: str) -> None:
-    """Deleted rows must no longer count towards the size limit of the history. `here` selects the lots."""
+def recount_segments(db: DuckDBPyConnection, here: str) -> None:
+    """Deleted rows must no longer count towards the size limit of the history. `here` selects the segments."""
     rows = " UNION ALL ".join([f"SELECT lot FROM state.{name} WHERE {here}" for name in HISTORY])
     kept = f"(SELECT lot, count(*) AS kept FROM ({rows}) GROUP BY lot)"
     db.execute(f"DELETE FROM state.lots WHERE {here} AND lot NOT IN (SELECT lot FROM {kept})")

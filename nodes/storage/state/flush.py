@@ -38,7 +38,7 @@ from nodes.storage.schema import (
 )
 from nodes.storage.state.file import LayoutChange, StateFile, transaction
 from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
-from nodes.storage.state.layout import Scope, StateSegment, records_in
+from nodes.storage.state.layout import RowSet, Scope, records_in
 from nodes.storage.state.purges import MAY_BE_PURGED, add_tombstones
 from nodes.storage.state.snapshot import decode_chunk
 from nodes.storage.state.values import INLINE, store_large
@@ -130,19 +130,19 @@ INSERT INTO state.kv_{{space}} SELECT key, {INLINE}, octet_length(value), epoch,
 WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
 """
 _LOG = f"""
-INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
+INSERT INTO state.oplog SELECT {{space}}, {{segment}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
 """
 _LOG_ROLLED_BACK = f"""
-INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back
+INSERT INTO state.oplog SELECT {{space}}, {{segment}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back
 WHERE {{is_own}} AND NOT EXISTS (
     SELECT 1 FROM state.oplog
     WHERE oplog.space = {{space}} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
 )
 """
 """Skips duplicates, because several replicas may report the same rolled-back operation."""
-_APPEND = "INSERT INTO state.{name} SELECT {space}, {lot}, * FROM {name} WHERE {is_own}"
-_LOT = """
-INSERT INTO state.lots SELECT {space}, {lot}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
+_APPEND = "INSERT INTO state.{name} SELECT {space}, {segment}, * FROM {name} WHERE {is_own}"
+_SEGMENT = """
+INSERT INTO state.lots SELECT {space}, {segment}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
 """
 
 
@@ -223,32 +223,32 @@ class FlushWriter:
         written = 0
         for name in ("operations", "rolled_back"):
             self._store_large(self._sources[name].rows, f"(SELECT key, epoch, {_SEQ} AS seq, value FROM {name})")
-        for segment in scope.segments:
-            self._delete_replaced(segment, flush.mark.keys)
-            insert = _INSERT.format(space=segment.space, is_own=_is_own(segment))
+        for row_set in scope.row_sets:
+            self._delete_replaced(row_set, flush.mark.keys)
+            insert = _INSERT.format(space=row_set.space, is_own=_is_own(row_set))
             written += self._execute("newest", insert)
-            self._extend(segment, flush.mark.keys)
-            self._write_history(flush, scope.number, segment)
+            self._extend(row_set, flush.mark.keys)
+            self._write_history(flush, scope.number, row_set)
         newest = self._sources["newest"].rows.num_rows
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
         if flush.mark.purged > self._file.marks[flush.group].purged:
-            add_tombstones(self._cursor, scope.segments, flush.batches)
+            add_tombstones(self._cursor, scope.row_sets, flush.batches)
         self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
-        return self._change(flush, records_in(scope.segments))
+        return self._change(flush, records_in(scope.row_sets))
 
     def _import(self, flush: Flush, scope: Scope, has_repeats: bool) -> Watermark:
         """Write the imports, and return the watermark with the keys that they have created."""
         mark = flush.mark
         self._store_large(self._sources["imported"].rows, "imported")
-        for segment in scope.segments:
-            rows = f"(FROM imported WHERE {_is_own(segment)})"
+        for row_set in scope.row_sets:
+            rows = f"(FROM imported WHERE {_is_own(row_set)})"
             if has_repeats:
                 first = "row_number() OVER (PARTITION BY key ORDER BY epoch, seq) = 1"
-                rows = f"(FROM {rows} ANTI JOIN {segment.table} USING (key) QUALIFY {first} ORDER BY epoch, seq)"
+                rows = f"(FROM {rows} ANTI JOIN {row_set.table} USING (key) QUALIFY {first} ORDER BY epoch, seq)"
             created = self._counted(mark, rows, "true")
             mark = _plus(mark, created.keys, created.data_bytes)
             stored = f"* REPLACE ({INLINE} AS value)"
-            self._cursor.execute(f"INSERT INTO {segment.table} SELECT {stored} FROM {rows}")
+            self._cursor.execute(f"INSERT INTO {row_set.table} SELECT {stored} FROM {rows}")
         note_imports(self._cursor, flush)
         return mark
 
@@ -256,28 +256,28 @@ class FlushWriter:
         if (pc.max(pc.binary_length(rows["value"])).as_py() or 0) > INLINE_BYTES_MAX:
             store_large(self._cursor, relation)
 
-    def _delete_replaced(self, segment: StateSegment, keys: int) -> None:
+    def _delete_replaced(self, row_set: RowSet, keys: int) -> None:
         """Delete the old records. An update in place would make the next checkpoint rewrite all their row groups."""
-        table = segment.table
-        for wanted in self._find("replaced", segment, keys):
+        table = row_set.table
+        for wanted in self._find("replaced", row_set, keys):
             self._cursor.execute(f"DELETE FROM {table} WHERE {wanted}")
 
-    def _extend(self, segment: StateSegment, keys: int) -> None:
+    def _extend(self, row_set: RowSet, keys: int) -> None:
         """Write the refreshes. They are updates in place, which rewrite neither values nor the index of the keys."""
         # With `UPDATE ... FROM`, or with a second condition, DuckDB would read all keys instead of using its index.
         later = "(SELECT at_ms FROM (SELECT key AS name, expires_at AS at_ms FROM extended) WHERE name = key)"
         raised = f"CASE WHEN expires_at IS NOT NULL THEN greatest(expires_at, {later}) END"
-        for wanted in self._find("extended", segment, keys):
-            self._cursor.execute(f"UPDATE {segment.table} SET expires_at = {raised} WHERE {wanted}")
+        for wanted in self._find("extended", row_set, keys):
+            self._cursor.execute(f"UPDATE {row_set.table} SET expires_at = {raised} WHERE {wanted}")
 
-    def _find(self, source: str, segment: StateSegment, keys: int) -> Iterator[str]:
+    def _find(self, source: str, row_set: RowSet, keys: int) -> Iterator[str]:
         """Yield conditions for the records of a source's keys. Few keys are looked up in the index, many are joined."""
         own = self._sources[source].rows["key"]
         if len(own) and len(own) * ROWS_PER_LOOKUP >= keys:
-            yield f"key IN (SELECT key FROM {source} WHERE {_is_own(segment)})"
+            yield f"key IN (SELECT key FROM {source} WHERE {_is_own(row_set)})"
             return
         for at in range(0, len(own), LOOKUP_KEYS):
-            if tokens := [*filter(segment.reach.has, own[at : at + LOOKUP_KEYS].to_pylist())]:
+            if tokens := [*filter(row_set.reach.has, own[at : at + LOOKUP_KEYS].to_pylist())]:
                 yield key_among(tokens)
 
     def _execute(self, source: str, statement: str) -> int:
@@ -286,11 +286,11 @@ class FlushWriter:
             return 0
         return int(scalar(self._cursor, statement))
 
-    def _write_history(self, flush: Flush, number: int, segment: StateSegment) -> None:
-        lot = {"space": segment.space, "lot": next(self._file.lots)}
-        is_own, sizes, mark = _is_own(segment), [], flush.mark
+    def _write_history(self, flush: Flush, number: int, row_set: RowSet) -> None:
+        segment = {"space": row_set.space, "segment": next(self._file.segments)}
+        is_own, sizes, mark = _is_own(row_set), [], flush.mark
         if flush.rolled_back:  # leave out the rows of ranges that the group has lost since
-            ranges = self._file.layout.owners[flush.group].spaces[segment.space]
+            ranges = self._file.layout.owners[flush.group].spaces[row_set.space]
             is_own = f"{index_among(ranges)} % 2 = 1"
         for name, table, statement in (
             ("rolled_back", "oplog", _LOG_ROLLED_BACK),
@@ -298,14 +298,14 @@ class FlushWriter:
             ("txns", "txns", _APPEND),
             ("traces", "traces", _APPEND),
         ):
-            own = _is_own(segment) if name == "operations" else is_own
+            own = _is_own(row_set) if name == "operations" else is_own
             if name == "rolled_back" and any(mark.purged):
                 own += f" AND NOT {MAY_BE_PURGED}"
-            if self._execute(name, statement.format(name=name, is_own=own, **lot)):
+            if self._execute(name, statement.format(name=name, is_own=own, **segment)):
                 sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
         if sizes:
             head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
-            self._cursor.execute(_LOT.format(head=head, rows=" UNION ALL ".join(sizes), **lot))
+            self._cursor.execute(_SEGMENT.format(head=head, rows=" UNION ALL ".join(sizes), **segment))
 
     def _change(self, flush: Flush, records: str | None) -> LayoutChange:
         """Return the layout and watermarks after a flush. Its rows must be written already."""
@@ -351,24 +351,24 @@ class FlushWriter:
         if name == "forgotten":
             db.execute("INSERT INTO state.forgotten FROM chunk")
             return
-        (segment,) = scope.segments
-        own = f"FROM chunk WHERE {_is_own(segment)}"
+        (row_set,) = scope.row_sets
+        own = f"FROM chunk WHERE {_is_own(row_set)}"
         columns = "*"
         if "value" in rows.column_names:
             self._store_large(rows, "chunk")
             columns = f"* REPLACE ({INLINE} AS value)"
         if name == "kv":
-            if scalar(db, f"INSERT INTO {segment.table} SELECT {columns} {own}") < rows.num_rows:
+            if scalar(db, f"INSERT INTO {row_set.table} SELECT {columns} {own}") < rows.num_rows:
                 raise ValueError("it has keys outside the ranges of its snapshot")
             return
-        lot = next(self._file.lots)
-        local = f"{segment.space} AS space, {lot} AS lot"
+        segment = next(self._file.segments)
+        local = f"{row_set.space} AS space, {segment} AS lot"
         if name == "oplog":
             local += f", {key_hash('key')} AS key_hash"
         db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, {columns} {own}")
         head = f"{scope.number}, true, max(epoch), {int(rows['seq'][-1].as_py())}, max(time_ms)"
         sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
-        db.execute(_LOT.format(space=segment.space, lot=lot, head=head, rows=sizes))
+        db.execute(_SEGMENT.format(space=row_set.space, segment=segment, head=head, rows=sizes))
 
     def end_load(self, name: str, mark: Watermark) -> None:
         """Complete a snapshot by storing its watermark. Raises duckdb.Error."""
@@ -387,9 +387,9 @@ class FlushWriter:
         self._cursor.close()
 
 
-def _is_own(segment: StateSegment) -> str:
-    """Return the condition for a segment's rows, in a form that DuckDB does not push down to Arrow."""
-    return "true" if segment.is_alone else f"{index_among(segment.reach)} % 2 = 1"
+def _is_own(row_set: RowSet) -> str:
+    """Return the condition for these rows, in a form that DuckDB does not push down to Arrow."""
+    return "true" if row_set.is_alone else f"{index_among(row_set.reach)} % 2 = 1"
 
 
 def _plus(mark: Watermark, keys: int, data_bytes: int) -> Watermark:

@@ -1,7 +1,7 @@
 """Finds the versions of one key without reading the whole oplog.
 
-The oplog is in the order of time. `key_lots` lists the lots in which each key hash occurs. It is appended in runs that
-are sorted by hash, so DuckDB's zone maps lead to one row group of each run. The newest lots are not listed yet.
+The oplog is in the order of time. `key_lots` lists the segments in which each key hash occurs. It is appended in runs that
+are sorted by hash, so DuckDB's zone maps lead to one row group of each run. The newest segments are not listed yet.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from nodes.storage.state.values import IS_LARGE, read_large
 
 RUN_ROWS = 1_000_000
 """Oplog rows in one run. A history examines 3 % of each run, and all rows after the last one."""
-LOTS_AT_FIRST = 16
-"""Listed lots that the first statement reads. The number doubles, because a key may be in every lot."""
+SEGMENTS_AT_FIRST = 16
+"""Listed segments that the first statement reads. The number doubles, because a key may be in every segment."""
 
 
 def list_keys(db: DuckDBPyConnection) -> bool:
     """Add a run to `key_lots` if enough rows wait for one, and return whether they did."""
-    listed = _listed_lot(db)
-    lots = f"SELECT lot FROM state.lots WHERE lot > {listed} QUALIFY sum(written) OVER (ORDER BY lot) >= {RUN_ROWS}"
-    if (last := scalar(db, f"SELECT min(lot) FROM ({lots})")) is None:
+    listed = _listed_segment(db)
+    segments = f"SELECT lot FROM state.lots WHERE lot > {listed} QUALIFY sum(written) OVER (ORDER BY lot) >= {RUN_ROWS}"
+    if (last := scalar(db, f"SELECT min(lot) FROM ({segments})")) is None:
         return False
     run = f"SELECT DISTINCT key_hash, lot FROM state.oplog WHERE lot > {listed} AND lot <= {last} ORDER BY key_hash"
     db.execute(f"INSERT INTO state.key_lots {run}")
@@ -35,7 +35,7 @@ def list_keys(db: DuckDBPyConnection) -> bool:
     return True
 
 
-def _listed_lot(db: DuckDBPyConnection) -> int:
+def _listed_segment(db: DuckDBPyConnection) -> int:
     return int(scalar(db, "SELECT value FROM state.meta WHERE name = 'listed_lot'"))
 
 
@@ -47,8 +47,8 @@ def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: His
         conditions.append(up_to((query.before[0], query.before[1] - 1)))
     columns, left = f"epoch, seq, {OP_NAME}, value, time_ms, client, number, {IS_LARGE['oplog']}", query.limit
     oplog = f"state.oplog {unpurged(db)}"
-    for lots in _lots_with(db, has_hash) if file.is_hashed else ["true"]:
-        rows = f"FROM {oplog} WHERE {lots} AND {' AND '.join(conditions)} ORDER BY epoch DESC, seq DESC"
+    for segments in _segments_with(db, has_hash) if file.is_hashed else ["true"]:
+        rows = f"FROM {oplog} WHERE {segments} AND {' AND '.join(conditions)} ORDER BY epoch DESC, seq DESC"
         found = db.execute(f"SELECT {columns} {rows} LIMIT {left}").fetchall()
         large = read_large(db, [(query.key, row[0], row[1]) for row in found if row[-1]], query.bytes_max)
         for epoch, seq, op, value, time_ms, client, number, is_large in found:
@@ -57,12 +57,12 @@ def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: His
             return
 
 
-def _lots_with(db: DuckDBPyConnection, has_hash: str) -> Iterator[str]:
-    """Yield conditions for the lots that may have a key, newest first. A key's versions ascend with its lots."""
-    listed, count = _listed_lot(db), LOTS_AT_FIRST
+def _segments_with(db: DuckDBPyConnection, has_hash: str) -> Iterator[str]:
+    """Yield conditions for the segments that may have a key, newest first. A key's versions ascend with its segments."""
+    listed, count = _listed_segment(db), SEGMENTS_AT_FIRST
     yield f"lot > {listed}"
     statement = f"SELECT lot FROM state.key_lots WHERE {has_hash} ORDER BY lot DESC"
-    lots = [lot for (lot,) in db.execute(statement).fetchall()] if listed else []
-    while lots:
-        yield f"lot IN {lots[:count]}"
-        lots, count = lots[count:], 2 * count
+    segments = [segment for (segment,) in db.execute(statement).fetchall()] if listed else []
+    while segments:
+        yield f"lot IN {segments[:count]}"
+        segments, count = segments[count:], 2 * count

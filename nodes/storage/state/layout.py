@@ -25,7 +25,7 @@ SPARE_SPACES = 2
 
 
 @dataclass(frozen=True)
-class StateSegment:
+class RowSet:
     """An owner's rows in one space."""
 
     space: int
@@ -42,7 +42,7 @@ class StateSegment:
 
     @cached_property
     def own_keys(self) -> str:
-        """SQL condition for the segment's records."""
+        """SQL condition for the records among these rows."""
         return "true" if self.is_alone else within(self.reach)
 
 
@@ -51,7 +51,7 @@ class Scope:
     """The rows that belong to one owner, as statements need to select them. See `Owner` for the fields."""
 
     number: int
-    segments: tuple[StateSegment, ...]
+    row_sets: tuple[RowSet, ...]
     sources: Mapping[int, Position]
     floors: tuple[int, ...]
 
@@ -73,9 +73,9 @@ class Scope:
 EMPTY_SCOPE = Scope(0, (), {}, ())
 
 
-def records_in(segments: Iterable[StateSegment]) -> str | None:
-    """Return an SQL relation with the records of these segments, or None if there are no segments."""
-    selects = [f"FROM {segment.table} WHERE {segment.own_keys}" for segment in segments]
+def records_in(row_sets: Iterable[RowSet]) -> str | None:
+    """Return an SQL relation with the records of these row sets, or None if there are none."""
+    selects = [f"FROM {row_set.table} WHERE {row_set.own_keys}" for row_set in row_sets]
     return f"({' UNION ALL '.join(selects)})" if selects else None
 
 
@@ -111,12 +111,12 @@ class Layout:
         return _non_empty(owned)
 
     def scope(self, name: str) -> Scope:
-        owner, segments = self.owners[name], []
+        owner, row_sets = self.owners[name], []
         for space, own in sorted(owner.spaces.items()):
             others = _union([self.owned[space], self.dead[space], owner.ranges]) - own
             gaps = [gap for gap in (ALL_TOKENS - others).pairs if own.clipped(*gap)]
-            segments.append(StateSegment(space, Ranges.of(gaps)))
-        return Scope(owner.number, tuple(segments), owner.sources, owner.floors)
+            row_sets.append(RowSet(space, Ranges.of(gaps)))
+        return Scope(owner.number, tuple(row_sets), owner.sources, owner.floors)
 
     def space_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:
         """Choose the space for an owner's new ranges. It may be new, or have dead rows in these ranges.

@@ -17,12 +17,12 @@ from bus_kv.protocol.batch import PURGE, Version
 from bus_kv.protocol.logged import LoggedBatch, purges_in
 from nodes.storage.schema import ROLLED_BACK, between, key_hash, scalar
 from nodes.storage.state.file import StateFile
-from nodes.storage.state.layout import StateSegment
+from nodes.storage.state.layout import RowSet
 
 STEP_ROWS = 250_000
 """Rows of the oplog that one transaction examines. Flushes wait for it."""
 VECTOR_ROWS = 2048
-"""A smaller lot costs as much as this many rows, because DuckDB reads no fewer."""
+"""A smaller segment costs as much as this many rows, because DuckDB reads no fewer."""
 
 _PURGES_ROW = f"""
 purges.space = oplog.space AND purges.key = oplog.key
@@ -41,10 +41,10 @@ MAY_BE_PURGED = f"""
 If retention has deleted later history, the purge may have been part of it."""
 
 
-def add_tombstones(db: DuckDBPyConnection, segments: Sequence[StateSegment], batches: Sequence[LoggedBatch]) -> None:
+def add_tombstones(db: DuckDBPyConnection, row_sets: Sequence[RowSet], batches: Sequence[LoggedBatch]) -> None:
     """Add the tombstones of a flush, in its transaction."""
     purges = dict([purge for logged in batches if PURGE in logged.batch.kinds for purge in purges_in(logged)])
-    rows = [(s.space, key, *version, False) for key, version in purges.items() for s in segments if s.reach.has(key)]
+    rows = [(s.space, key, *version, False) for key, version in purges.items() for s in row_sets if s.reach.has(key)]
     if rows:
         db.from_arrow(pa.table([*zip(*rows, strict=True)], [*"abcde"])).insert_into("state.purges")
 
@@ -67,7 +67,7 @@ class Eraser:
     def __init__(self, file: StateFile) -> None:
         self._file = file
         self._steps: list[list[int]] = []
-        """The lots that the pass has yet to examine."""
+        """The segments that the pass has yet to examine."""
 
     def step(self) -> bool:
         """Do one transaction of a pass, and return whether more are left. Raises duckdb.Error."""
@@ -85,13 +85,13 @@ class Eraser:
         listed = f"SELECT lot FROM state.key_lots WHERE key_hash IN (SELECT {key_hash('key')} FROM state.purges)"
         wanted = f"{is_unlisted} OR lot IN ({listed})" if self._file.is_hashed else "true"
         step = f"sum(greatest(written, {VECTOR_ROWS})) OVER (ORDER BY lot) // {STEP_ROWS}"
-        lots = f"SELECT lot, {step} AS step FROM state.lots WHERE {wanted}"
-        rows = db.execute(f"SELECT list(lot) FROM ({lots}) GROUP BY step ORDER BY step").fetchall()
+        segments = f"SELECT lot, {step} AS step FROM state.lots WHERE {wanted}"
+        rows = db.execute(f"SELECT list(lot) FROM ({segments}) GROUP BY step ORDER BY step").fetchall()
         return [own for (own,) in rows] or [[0]]
 
 
-def _erase(lots: list[int], db: DuckDBPyConnection, *, is_last: bool) -> None:
-    in_lots = f"lot BETWEEN {min(lots)} AND {max(lots)} AND lot IN {lots}"
-    db.execute(f"DELETE FROM state.oplog USING state.purges WHERE {in_lots} AND {_PURGES_ROW}")
+def _erase(segments: list[int], db: DuckDBPyConnection, *, is_last: bool) -> None:
+    in_segments = f"lot BETWEEN {min(segments)} AND {max(segments)} AND lot IN {segments}"
+    db.execute(f"DELETE FROM state.oplog USING state.purges WHERE {in_segments} AND {_PURGES_ROW}")
     if is_last:
         db.execute("DELETE FROM state.purges WHERE is_in_pass")

@@ -177,17 +177,17 @@ class Reader:
     def _read_keys(self, value: str, keys: list[bytes]) -> list[Row]:
         """Read the records of these keys. `value` names the column: `value`, or the much cheaper `value_bytes`."""
         rows: list[Row] = []
-        for segment in self._holding.segments:
-            own = keys if segment.is_alone else [*filter(segment.reach.has, keys)]
+        for row_set in self._holding.row_sets:
+            own = keys if row_set.is_alone else [*filter(row_set.reach.has, keys)]
             for at in range(0, len(own), self._lookup_keys):
                 wanted = key_among(own[at : at + self._lookup_keys])
-                statement = f"SELECT key, {value}, epoch, seq, expires_at FROM {segment.table} WHERE {wanted}"
+                statement = f"SELECT key, {value}, epoch, seq, expires_at FROM {row_set.table} WHERE {wanted}"
                 rows += self._fetch(statement, [])
         return rows
 
     def _save(self, query: disk.SaveRecords) -> list[str]:
         """Export the records to one Parquet file per keyspace. Existing files are overwritten."""
-        table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Watermark())
+        table, mark = records_in(self._holding.row_sets), self.file.marks.get(query.group, disk.Watermark())
         if table is None or not mark.last:
             return []
         paths, records = [], f"FROM {table}"
@@ -226,7 +226,7 @@ class Reader:
         walk = self._walks.pop(query.group, None)
         if walk is None or (walk.number, walk.ranges) != (query.walk, query.ranges):
             walk = _Walk(next(self._walk_numbers), query.ranges, self._section_ends(query))
-        (start, range_end, *_), records = walk.ranges, records_in(self._holding.segments)
+        (start, range_end, *_), records = walk.ranges, records_in(self._holding.row_sets)
         if records and start >= walk.section_end:
             walk.section_end = min([end for end in walk.section_ends if end > start])
             head = f"[value_bytes, epoch, seq, coalesce(expires_at, {disk.NEVER_MS}), 0]::BIGINT[5] AS head"
@@ -249,7 +249,7 @@ class Reader:
 
     def _section_ends(self, query: disk.KeysIn) -> list[bytes]:
         """Return tokens that divide the keys of a walk about evenly. Each section costs a scan, so there are few."""
-        records, mark = records_in(self._holding.segments), self.file.marks.get(query.group, disk.Watermark())
+        records, mark = records_in(self._holding.row_sets), self.file.marks.get(query.group, disk.Watermark())
         keys, key_mb_max = mark.keys, min(mark.data_bytes, mark.keys * KEY_BYTES_MAX) >> 20
         by_size = key_mb_max * SECTION_MEMORY_SHARE // self.file.memory_mb
         sections, ends = min(max(keys // SECTION_KEYS, by_size) + 1, SECTIONS_MAX), None
@@ -301,7 +301,7 @@ class Reader:
         return self._runs_in([s for s in spans if s[0] in half]) | self._runs_in([s for s in spans if s[0] not in half])
 
     def _history_of(self, query: disk.HistoryOf) -> list[disk.VersionRow]:
-        spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
+        spaces = [s.space for s in self._holding.row_sets if s.reach.has(query.key)]
         if not spaces:
             return []
         with transaction(self._cursor, read_only=True):

@@ -2,8 +2,8 @@
 
 Ages are measured in log time, so a paused node deletes no request whose repeat must still get its first result (R6).
 
-`apply` drops whole lots when they are older than the longest history of any keyspace, or exceed the size limit. `thin`
-deletes the rows of the keyspaces with a shorter history from the lots that remain.
+`apply` drops whole segments when they are older than the longest history of any keyspace, or exceed the size limit.
+`thin` deletes the rows of the keyspaces with a shorter history from the segments that remain.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
 from nodes.memory import Budget
 from nodes.storage.schema import HISTORY, REQUEST_KEY, scalar, within
 from nodes.storage.state.changes import note_forgotten
-from nodes.storage.state.file import LayoutChange, StateFile, recount_lots
+from nodes.storage.state.file import LayoutChange, StateFile, recount_segments
 from nodes.storage.state.layout import Layout
 
 DEDUPLICATED_MAX = 16
 """Maximum number of former owners whose requests are deduplicated in one pass. Flushes wait for the pass."""
 THINNED_ROWS_MAX = 500_000
-"""Rows that one step of `thin` examines, unless a single lot has more. Flushes wait for the step."""
-_DROPPED_LOTS = """
+"""Rows that one step of `thin` examines, unless a single segment has more. Flushes wait for the step."""
+_DROPPED_SEGMENTS = """
 SELECT lot FROM (
     SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms
         OR sum(bytes * share) OVER (ORDER BY time_ms DESC, lot DESC) > $keep_bytes AS is_due
     FROM state.lots
 ) QUALIFY bool_or(is_due) OVER (PARTITION BY series ORDER BY lot DESC)
 """
-"""A flush's lot is dropped with all earlier lots of its group, because log time may have been set back."""
+"""A flush's segment is dropped with all earlier segments of its group, because log time may have been set back."""
 _CROWDED_MS = """
 SELECT max(time_ms) FROM (
     SELECT time_ms, sum(count(*)) OVER (ORDER BY time_ms DESC) AS later
     FROM state.large ASOF JOIN state.lots ON large.epoch = lots.epoch AND large.seq > lots.seq GROUP BY time_ms
 ) WHERE later > {}
 """
-"""The time of the newest lot after which more than this many of the stored large values were written."""
+"""The time of the newest segment after which more than this many of the stored large values were written."""
 _RAISE_FLOORS = """
 INSERT INTO state.clients {}
 ON CONFLICT (owner, client) DO UPDATE SET
@@ -66,7 +66,7 @@ class Retention:
         self._deduplicated: set[int] = set()
         """Former owners whose requests are already deduplicated."""
         self._thinned: dict[tuple[int, Ranges], int] = {}
-        """(time to keep in ms, tokens) -> the lot up to which these tokens have no history left."""
+        """(time to keep in ms, tokens) -> the segment up to which these tokens have no history left."""
 
     def thin(self, file: StateFile, history_ms: Mapping[bytes, int]) -> bool:
         """Delete some history that is kept for less than the longest time. Return whether more is due.
@@ -109,8 +109,8 @@ class Retention:
     def _forget_history(self, file: StateFile, keep_ms: int, db: DuckDBPyConnection) -> None:
         oldest_ms, is_kept = max(_now_ms(file) - keep_ms, self._crowded_ms(db)), _is_loading(file)
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self._knobs.oplog_keep_mb * 2**20}
-        is_dropped = f"lot IN ({_DROPPED_LOTS}) AND NOT {is_kept}"
-        is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
+        is_dropped = f"lot IN ({_DROPPED_SEGMENTS}) AND NOT {is_kept}"
+        is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's segment has rows of any age
         for condition, parameters in ((is_dropped, kept), (is_old, {})):
             _delete_history(db, file, condition, parameters)
         db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
@@ -156,7 +156,7 @@ def _now_ms(file: StateFile) -> int:
 
 
 def _is_loading(file: StateFile) -> str:
-    """Return the condition for the lots of unfinished snapshots. Without a watermark, no loss can be recorded."""
+    """Return the condition for the segments of unfinished snapshots. Without a watermark, no loss can be recorded."""
     owners = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
     return f"lot IN (SELECT lot FROM state.lots WHERE list_contains({owners}::BIGINT[], owner))"
 
@@ -168,10 +168,10 @@ def _delete_history(db: DuckDBPyConnection, file: StateFile, condition: str, par
 
 
 def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPyConnection) -> tuple[int, bool]:
-    """Delete old rows of these tokens from the lots after `done`. Return the new `done`, and whether to go on now.
+    """Delete old rows of these tokens from the segments after `done`. Return the new `done`, and whether to go on now.
 
-    `done` passes the lots that are old as a whole, or each pass would read the keys of all old rows. A step takes a
-    limited number of them. The last step also searches the later lots, because a chunk's lot has rows of any age.
+    `done` passes the segments that are old as a whole, or each pass would read the keys of all old rows. A step takes a
+    limited number of them. The last step also searches the later segments, because a chunk's segment has rows of any age.
     """
     is_old = f"time_ms < {_now_ms(file) - keep_ms} AND NOT {_is_loading(file)}"
     later = f"FROM state.lots WHERE lot > {done}"
@@ -184,7 +184,7 @@ def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPy
     # With an OR in one condition, DuckDB could not skip the row groups of the young rows.
     for is_due in [taken] if left else [taken, f"lot > {last} AND {is_old}"]:
         _delete_history(db, file, f"{is_due} AND {within(tokens)}", {})
-    recount_lots(db, taken)
+    recount_segments(db, taken)
     return last, bool(left)
 
 

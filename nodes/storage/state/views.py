@@ -22,7 +22,7 @@ from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_o
 from bus_kv.protocol.sql import Condition, Scan
 from nodes.storage import schema
 from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
-from nodes.storage.state.layout import StateSegment
+from nodes.storage.state.layout import RowSet
 from nodes.storage.state.purges import unpurged
 from nodes.storage.state.values import IS_LARGE, with_large
 
@@ -72,21 +72,21 @@ class Scans:
             if group not in self.ranges:
                 raise ScanRefused(f"the read transaction does not have group {group}")
             own = _clipped([*map(ShardBounds._make, bounds)], self.ranges[group])
-            for segment in self._layout.scope(group).segments:
-                yield from self._read_segment(group, own, segment, scan)
+            for row_set in self._layout.scope(group).row_sets:
+                yield from self._read_rows(group, own, row_set, scan)
 
-    def _read_segment(self, group: str, own: Sequence[ShardBounds], segment: StateSegment, scan: Scan) -> Iterator[Any]:
+    def _read_rows(self, group: str, own: Sequence[ShardBounds], row_set: RowSet, scan: Scan) -> Iterator[Any]:
         view, columns, conditions = scan["view"], scan["columns"], scan["conditions"]
-        mark, ranges = self._marks[group], self._layout.owners[group].spaces[segment.space]
+        mark, ranges = self._marks[group], self._layout.owners[group].spaces[row_set.space]
         shards = _wanted(_clipped(own, ranges), group, view, conditions)
         if not shards:
             return
         names = _expressions(group, view, shards, own, scan["visible"])
         known = schema.COUNTED | schema.VIEWS[view]
         listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
-        source = segment.table if view == "kv" else f"state.{view}"
+        source = row_set.table if view == "kv" else f"state.{view}"
         parameters: list[Any] = []
-        chosen = [_in_shards(view, shards, segment, ranges)]
+        chosen = [_in_shards(view, shards, row_set, ranges)]
         if view == "locks":
             source, parameters = schema.LOCKS, schema.locks_in(mark.held)
         elif view == "kv":
@@ -103,7 +103,7 @@ class Scans:
         select, passes = f"SELECT {', '.join(listed)}", " AND ".join(tests)
         has_values = not _VALUES.isdisjoint([*columns, *[column for column, _, _ in conditions]])
         is_large = IS_LARGE[view] if has_values and self._has_large else "false"
-        for piece in self._pieces(view, segment, has_values, shards):
+        for piece in self._pieces(view, row_set, has_values, shards):
             rows = f"FROM {source} WHERE {is_chosen} AND {piece}"
             statement = f"{select} {rows} AND NOT {is_large} AND {passes}"
             yield self._db.sql(statement, params=[*parameters, *constants]).to_arrow_table()
@@ -118,21 +118,19 @@ class Scans:
     def _has_large(self) -> bool:
         return bool(self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
 
-    def _pieces(
-        self, view: str, segment: StateSegment, has_values: bool, shards: Sequence[ShardBounds]
-    ) -> Iterator[str]:
-        """Yield conditions that divide the rows of the segment's space into pieces."""
+    def _pieces(self, view: str, row_set: RowSet, has_values: bool, shards: Sequence[ShardBounds]) -> Iterator[str]:
+        """Yield conditions that divide the rows of their space into pieces."""
         if view in ("oplog", "txns"):
-            lots = self._db.execute(
+            segments = self._db.execute(
                 f"SELECT min(lot), max(lot) FROM (SELECT lot, sum(bytes) OVER (ORDER BY lot) // {PIECE_BYTES} "
-                f"AS piece FROM state.lots WHERE space = {segment.space}) GROUP BY piece ORDER BY piece"
+                f"AS piece FROM state.lots WHERE space = {row_set.space}) GROUP BY piece ORDER BY piece"
             ).fetchall()
-            for first, last in lots:
-                yield f"space = {segment.space} AND lot BETWEEN {first} AND {last}"
+            for first, last in segments:
+                yield f"space = {row_set.space} AND lot BETWEEN {first} AND {last}"
         elif view == "locks" or _are_few_keys(shards):
             yield "true"
         else:
-            yield from self._kv_pieces(segment.table, has_values)
+            yield from self._kv_pieces(row_set.table, has_values)
 
     def _kv_pieces(self, source: str, has_values: bool) -> Iterator[str]:
         start, last = self._db.execute(f"SELECT min(rowid), max(rowid) FROM {source}").fetchall()[0]
@@ -197,13 +195,13 @@ def _are_few_keys(shards: Sequence[ShardBounds]) -> bool:
     return len(shards) <= INDEXED_KEYS_MAX and all(s.end == s.start + b"\0" for s in shards)
 
 
-def _in_shards(view: str, shards: Sequence[ShardBounds], segment: StateSegment, own: Ranges) -> str:
+def _in_shards(view: str, shards: Sequence[ShardBounds], row_set: RowSet, own: Ranges) -> str:
     """Return the condition for the rows of these shards."""
     if _are_few_keys(shards):  # this form uses the index
         return f"key IN ({', '.join([schema.blob(shard.start) for shard in shards])})"
     ranges = Ranges.of([shard[:2] for shard in shards])
     is_all = view in ("kv", "oplog") and ranges == own
-    return segment.own_keys if is_all else schema.within(ranges)
+    return row_set.own_keys if is_all else schema.within(ranges)
 
 
 def _expressions(

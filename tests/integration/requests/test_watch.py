@@ -15,7 +15,7 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, ShardUnavailable
-from bus_kv.protocol.watch import SEGMENTS_MAX, Cursor, Segment
+from bus_kv.protocol.watch import SUBRANGES_MAX, Cursor, Subrange
 from tests.support.cluster import PATIENT, Cluster, assert_failure, cluster_on, unique, until
 from tests.support.command import DEADLINE_S, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
@@ -182,9 +182,9 @@ async def test_a_reply_is_shortened_to_fit_and_a_huge_value_names_the_remedy(sha
 async def test_mistakes_are_refused_with_their_reason(shared: Cluster, kv: Client):
     cursor = (await shared.bus.ok("changes", prefix="a"))["cursor"]
     known = Cursor.decode(cursor)
-    starts = [known.prefix, *[known.prefix + b"a%05d" % i for i in range(SEGMENTS_MAX)]]
-    segments = [Segment(start, b"", (1, i, 1)) for i, start in enumerate(starts)]
-    huge = replace(known, segments=segments).encode()
+    starts = [known.prefix, *[known.prefix + b"a%05d" % i for i in range(SUBRANGES_MAX)]]
+    subranges = [Subrange(start, b"", (1, i, 1)) for i, start in enumerate(starts)]
+    huge = replace(known, subranges=subranges).encode()
     for fields, says in [
         ({"cursor": "nonsense"}, "cursor of an earlier reply"),
         ({"cursor": cursor[:-9], "prefix": "a"}, "cursor of an earlier reply"),

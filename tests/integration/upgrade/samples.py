@@ -47,7 +47,7 @@ from bus_kv.protocol.shard_map import (
     group_to_document,
     to_document,
 )
-from bus_kv.protocol.watch import Cursor, Segment
+from bus_kv.protocol.watch import Cursor, Subrange
 from nodes.storage.log import LOG_NAME, NodeLog
 from nodes.storage.state.file import STATE_NAME, StateFile
 from nodes.storage.state.layout import Layout, decode_layout
@@ -197,7 +197,7 @@ def _positional() -> dict[str, Sample]:
     batch = b.Batch(bytes([b.PUT]), [b"a"], [b"v"])
     held = t.OpenTransactions([t.Intent(STEP, batch.encode(), TIME_MS)], [STEP._replace(kind=t.COMMITTED)])
     (start, end), middle = token_range(RANGE.prefix), RANGE.token_of(b"m")
-    cursor = Cursor(1, 11, [Segment(start, middle, (7, 11, 9)), Segment(middle, end, None)], 1)
+    cursor = Cursor(1, 11, [Subrange(start, middle, (7, 11, 9)), Subrange(middle, end, None)], 1)
     layout = Layout().cleared("g1").gained("g1", 1, OWNED)
     reply = b.BatchReply(
         bytes([b.FOUND, b.MISSING, b.UNANSWERED]),

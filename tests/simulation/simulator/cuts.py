@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.watch import Segment
+    from bus_kv.protocol.watch import Subrange
     from tests.simulation.simulator.cluster import Cluster
     from tests.simulation.simulator.logs import Logs
     from tests.simulation.simulator.refreshes import Refreshes
@@ -40,12 +40,12 @@ without_rest = patch("coordinator.admin.cut.REST_NS_MAX", MILLISECOND_NS)
 class Cut(NamedTuple):
     asked_ns: int
     answered_ns: int
-    segments: list[Segment]
-    """The segments of all keyspaces that are never deleted."""
+    subranges: list[Subrange]
+    """The subranges of all keyspaces that are never deleted."""
 
     def has(self, token: bytes, version: Version) -> bool | None:
         """Return whether the cut includes a write, or None if it does not cover the token."""
-        point = point_at(self.segments, token)
+        point = point_at(self.subranges, token)
         return point and version <= point[:2]
 
 
@@ -100,12 +100,12 @@ class Cuts:
             self._world.note(NAME, f"= {outcome!r}")
             self._world.after(self._random.choice([1, 5, 50]) * MILLISECOND_NS, self._ask)
             if isinstance(outcome, dict):
-                segments: list[Segment] = []
+                subranges: list[Subrange] = []
                 for name, keyspace in outcome["keyspaces"].items():
                     if name != self._cluster.shape.doomed:
-                        segments += (own := Cursor.decode(keyspace["cursor"]).segments)
+                        subranges += (own := Cursor.decode(keyspace["cursor"]).subranges)
                         self._world.after(0, partial(self._refreshes.read_at, name, own))
-                self.taken.append(Cut(asked_ns, self._world.now_ns, sorted(segments)))
+                self.taken.append(Cut(asked_ns, self._world.now_ns, sorted(subranges)))
 
     def check(self, logs: Logs, calls: list[Call], transactions: Transactions) -> None:
         """Check B1, and add each cut to the history of the transactions as a read of all their keys (B2)."""

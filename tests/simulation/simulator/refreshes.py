@@ -9,8 +9,7 @@ from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES
-from bus_kv.protocol.watch import BEGINNING, Segment, point_at
-from bus_kv.protocol.watch import cut as divided
+from bus_kv.protocol.watch import BEGINNING, Subrange, divided, point_at
 from tests.chaos.history import Kind
 from tests.simulation.simulator.checkers import replayed
 from tests.simulation.simulator.shape import KEYS
@@ -51,7 +50,7 @@ class Refreshes:
         self._acknowledged: list[Version] = []
         self._own: dict[Key, Version] = {}
         self._readings: list[Reading] = []
-        self._last_cut: dict[str, Sequence[Segment]] = {}
+        self._last_cut: dict[str, Sequence[Subrange]] = {}
         if is_enabled:
             self._random = cluster.world.random(NAME)
             self._process = cluster.start_client(NAME, self._done)
@@ -79,12 +78,12 @@ class Refreshes:
         self._process.schedule()
         self._world.after(self._random.randint(0, 200) * MILLISECOND_NS // shape.haste, self._refresh)
 
-    def read_at(self, keyspace: str, segments: Sequence[Segment]) -> None:
+    def read_at(self, keyspace: str, subranges: Sequence[Subrange]) -> None:
         """Read what was refreshed since the last cut that was passed here."""
         if self.stopped:
             return
-        since, self._last_cut[keyspace] = self._last_cut.get(keyspace, ()), segments
-        for start, end, point in divided(segments, [segment.start for segment in since]):
+        since, self._last_cut[keyspace] = self._last_cut.get(keyspace, ()), subranges
+        for start, end, point in divided(subranges, [subrange.start for subrange in since]):
             after = (since and point_at(since, start)) or BEGINNING
             self._read(Reading(keyspace, start, end, after[:2], (point or BEGINNING)[:2], {}), None)
 

@@ -135,7 +135,7 @@ class Transactions:
             shown = [((*item["version"],), item["value"]) for item in items]
             reached = shown[0][0] if shown else (0, 0)
             if kind == "watch":
-                reached = (point_at(Cursor.decode(reply["cursor"]).segments, token) or reached)[:2]
+                reached = (point_at(Cursor.decode(reply["cursor"]).subranges, token) or reached)[:2]
             known = [write for write in reversed(writes) if write[0] <= reached]
             if shown != known[: len(shown)] or not any(at > replaced and own == value for at, own in known):
                 raise Violation(f"T6: a {kind} misses the transaction that wrote {value!r} to {token!r}: {reply}")

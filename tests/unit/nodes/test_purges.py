@@ -11,7 +11,7 @@ from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import INCR, Batch
 from bus_kv.protocol.messages.watch import KeyChanges
-from bus_kv.protocol.watch import Read, Segment
+from bus_kv.protocol.watch import Read, Subrange
 from nodes.kv.changes import Changes
 from nodes.kv.request import Request
 from tests.support.maps import PREFIX, WHOLE
@@ -83,7 +83,7 @@ def test_a_slow_read_of_the_oplog_gives_no_value_that_was_purged_meanwhile() -> 
     alone.store._origins = (Origin(WHOLE[0], WHOLE[1], 0, (0, 0), (0, 0)),)
     alone.store.recent.keep((1, 0), 0)
     changes = Changes(alone.store)
-    read = Read("g1", (Segment(WHOLE[0], WHOLE[1], (0, 0, 0)),), (b"", None), False, 10, False, False)
+    read = Read("g1", (Subrange(WHOLE[0], WHOLE[1], (0, 0, 0)),), (b"", None), False, 10, False, False)
     alone.put(PREFIX + b"k", b"secret")
     alone.flush()
     changes.read(read, replies.append)
@@ -108,7 +108,7 @@ def test_a_follower_that_has_logged_a_purge_gives_no_earlier_value_to_a_watch() 
     follower = trio.nodes["n2"].replica
     start = follower.log.tail.base
     follower.store.recent.keep(start, trio.now_ns)
-    read = Read("g1", (Segment(WHOLE[0], WHOLE[1], (*start, 0)),), (b"", None), False, 10, False, False)
+    read = Read("g1", (Subrange(WHOLE[0], WHOLE[1], (*start, 0)),), (b"", None), False, 10, False, False)
 
     def told() -> Any:
         follower.run_deferred()

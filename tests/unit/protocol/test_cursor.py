@@ -2,7 +2,7 @@
 
 import pytest
 
-from bus_kv.protocol.watch import Cursor, Segment
+from bus_kv.protocol.watch import Cursor, Subrange
 
 
 @pytest.mark.parametrize(
@@ -16,9 +16,9 @@ from bus_kv.protocol.watch import Cursor, Segment
         ((2, 5, 7), (1, 9, 4), 2, False),
     ],
 )
-def test_a_cursor_has_reached_another_if_every_segment_has(left, right, identity: int, has_reached: bool) -> None:
-    goal = Cursor(0, 1, [Segment(b"a", b"m", (2, 5, 7)), Segment(b"m", b"z", (1, 9, 4))])
+def test_a_cursor_has_reached_another_if_every_subrange_has(left, right, identity: int, has_reached: bool) -> None:
+    goal = Cursor(0, 1, [Subrange(b"a", b"m", (2, 5, 7)), Subrange(b"m", b"z", (1, 9, 4))])
     cursor = Cursor(
-        0, identity, [Segment(b"a", b"m", left), Segment(b"m", b"p", (1, 9, 4)), Segment(b"p", b"z", right)]
+        0, identity, [Subrange(b"a", b"m", left), Subrange(b"m", b"p", (1, 9, 4)), Subrange(b"p", b"z", right)]
     )
     assert cursor.has_reached(goal) is has_reached

@@ -160,11 +160,11 @@ def test_large_values_need_little_memory_and_are_not_written_again(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("hurried")
-def test_history_finds_versions_in_listed_lots_and_in_newer_ones(
+def test_history_finds_versions_in_listed_segments_and_in_newer_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "RUN_ROWS", 7)
-    monkeypatch.setattr(history, "LOTS_AT_FIRST", 1)
+    monkeypatch.setattr(history, "SEGMENTS_AT_FIRST", 1)
     state, writer = State(tmp_path), Writer()
     with closing(state.store):
         for number in range(13):

@@ -76,7 +76,7 @@ def test_readers_omit_purged_rows_before_and_after_they_are_deleted(state: State
     assert state.fetch("FROM state.purges") == state.fetch("FROM state.pieces") == []
 
 
-def test_a_pass_reads_only_the_lots_of_its_keys_and_keeps_later_tombstones(
+def test_a_pass_reads_only_the_segments_of_its_keys_and_keeps_later_tombstones(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "RUN_ROWS", 1)
