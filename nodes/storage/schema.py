@@ -80,10 +80,10 @@ CREATE TABLE state.purges (space INTEGER, key BLOB, epoch BIGINT, seq BIGINT, is
 INSERT INTO state.meta VALUES ('listed_lot', '0');
 """
 """Tables that are appended in bulk and scanned have no index. Every `key` column holds tokens.
-For spaces and owners see state/layout.py, and for `txns` see `_decisions` in state/flush.py. For the last four tables
-see values.py, history.py and purges.py in state/.
+For tablespaces and owners see state/layout.py, and for `txns` see `_decisions` in state/flush.py. For the last four
+tables see values.py, history.py and purges.py in state/.
 
-A *segment* (`lot` on disk) is the history that one flush or chunk added to a space (`space`). `lots` stores its
+A *segment* (`lot` on disk) is the history that one flush or chunk added to a tablespace (`space`). `lots` stores its
 highest version and time, the rows `written` and their bytes, and the `share` of them that is not deleted yet.
 """
 

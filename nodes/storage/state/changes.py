@@ -52,7 +52,7 @@ def _segment_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> 
     Zone maps cannot find them, because the groups of a node share row groups. The flushes of one owner have ascending
     versions, so its span ends with the first segment that reaches the last version.
     """
-    is_own = f"list_contains({[row_set.space for row_set in scope.row_sets]}::INTEGER[], space)"
+    is_own = f"list_contains({[row_set.tablespace for row_set in scope.row_sets]}::INTEGER[], space)"
     is_last = f"NOT is_loaded AND NOT {up_to((query.last[0], query.last[1] - 1))}"
     statement = (
         f"SELECT min(lot), coalesce(min(lot) FILTER ({is_last}), max(lot)) FROM state.lots "

@@ -118,7 +118,7 @@ class StateFile:
         self.marks: dict[str, Watermark] = {}
         """The durable watermark of each owner."""
         self._dead_from: dict[tuple[int, str], int] = {}
-        """The rowid at which the search for dead rows goes on, by space and table."""
+        """The rowid at which the search for dead rows goes on, by tablespace and table."""
         self.reusable_bytes = 0
         """The free space within the file, as of its last checkpoint."""
         self.is_hashed = False
@@ -265,48 +265,48 @@ class StateFile:
         """Remove an owner. Its rows become dead."""
         self.change(lambda _: LayoutChange(self.layout.dropped(name)))
 
-    def gain(self, name: str, space: int, ranges: Ranges) -> None:
-        """Give an owner ranges that are free in a space. Create the space if necessary."""
+    def gain(self, name: str, tablespace: int, ranges: Ranges) -> None:
+        """Give an owner ranges that are free in a tablespace. Create the tablespace if necessary."""
 
         def work(db: DuckDBPyConnection) -> LayoutChange:
-            if space not in self.layout.dead:
-                db.execute(f"CREATE TABLE state.kv_{space} ({KV_COLUMNS})")
-            return LayoutChange(self.layout.gained(name, space, ranges))
+            if tablespace not in self.layout.dead:
+                db.execute(f"CREATE TABLE state.kv_{tablespace} ({KV_COLUMNS})")
+            return LayoutChange(self.layout.gained(name, tablespace, ranges))
 
         self.change(work)
 
-    def delete_dead(self, space: int, ranges: Ranges) -> None:
-        """Delete a slice of these dead ranges, or the whole space if it has no owners."""
+    def delete_dead(self, tablespace: int, ranges: Ranges) -> None:
+        """Delete a slice of these dead ranges, or the whole tablespace if it has no owners."""
 
         def work(db: DuckDBPyConnection) -> LayoutChange:
-            if space not in self.layout.owned:
-                db.execute(f"DROP TABLE state.kv_{space}")
+            if tablespace not in self.layout.owned:
+                db.execute(f"DROP TABLE state.kv_{tablespace}")
                 for name in (*_KEYED_TABLES, "lots"):
-                    db.execute(f"DELETE FROM state.{name} WHERE space = {space}")
-            elif not self._delete_slice(db, space, ranges):
+                    db.execute(f"DELETE FROM state.{name} WHERE space = {tablespace}")
+            elif not self._delete_slice(db, tablespace, ranges):
                 return LayoutChange(self.layout)
-            return LayoutChange(self.layout.purged(space, ranges))
+            return LayoutChange(self.layout.purged(tablespace, ranges))
 
         self.change(work)
 
-    def _delete_slice(self, db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
+    def _delete_slice(self, db: DuckDBPyConnection, tablespace: int, ranges: Ranges) -> bool:
         """Delete up to SLICE_ROWS records and history rows of these ranges. Return whether none are left."""
-        room, here = SLICE_ROWS, f"space = {space}"
-        tables = {f"kv_{space}": "true", **dict.fromkeys(_KEYED_TABLES, here)}
+        room, here = SLICE_ROWS, f"space = {tablespace}"
+        tables = {f"kv_{tablespace}": "true", **dict.fromkeys(_KEYED_TABLES, here)}
         # Rowids only save time. They may change, so the end needs a search of all rows.
-        for from_start in (False, True) if any((space, name) in self._dead_from for name in tables) else (True,):
+        for from_start in (False, True) if any((tablespace, name) in self._dead_from for name in tables) else (True,):
             for name, own in tables.items():
-                start = 0 if from_start else self._dead_from.get((space, name), 0)
+                start = 0 if from_start else self._dead_from.get((tablespace, name), 0)
                 dead = f"FROM state.{name} WHERE rowid >= {start} AND {own} AND {within(ranges)}"
                 if (
                     last := scalar(db, f"SELECT max(place) FROM (SELECT rowid AS place {dead} LIMIT {room})")
                 ) is not None:
                     room -= scalar(db, f"DELETE {dead} AND rowid <= {last}")
-                    self._dead_from[space, name] = last
+                    self._dead_from[tablespace, name] = last
                 if room <= 0:
                     return False
         self._dead_from = {}
-        recount_segments(db, f"space = {space}")
+        recount_segments(db, f"space = {tablespace}")
         return True
 
     def fetch(self, statement: str) -> list[Any]:

@@ -126,23 +126,23 @@ _REQUESTS = pa.schema(
 _SEQ = "first_seq + (place - begin)"
 _LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, {INLINE}, client, number, is_txn, expires_at"
 _INSERT = f"""
-INSERT INTO state.kv_{{space}} SELECT key, {INLINE}, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
+INSERT INTO state.kv_{{tablespace}} SELECT key, {INLINE}, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
 WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
 """
 _LOG = f"""
-INSERT INTO state.oplog SELECT {{space}}, {{segment}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
+INSERT INTO state.oplog SELECT {{tablespace}}, {{segment}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
 """
 _LOG_ROLLED_BACK = f"""
-INSERT INTO state.oplog SELECT {{space}}, {{segment}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back
+INSERT INTO state.oplog SELECT {{tablespace}}, {{segment}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back
 WHERE {{is_own}} AND NOT EXISTS (
     SELECT 1 FROM state.oplog
-    WHERE oplog.space = {{space}} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
+    WHERE oplog.space = {{tablespace}} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
 )
 """
 """Skips duplicates, because several replicas may report the same rolled-back operation."""
-_APPEND = "INSERT INTO state.{name} SELECT {space}, {segment}, * FROM {name} WHERE {is_own}"
+_APPEND = "INSERT INTO state.{name} SELECT {tablespace}, {segment}, * FROM {name} WHERE {is_own}"
 _SEGMENT = """
-INSERT INTO state.lots SELECT {space}, {segment}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
+INSERT INTO state.lots SELECT {tablespace}, {segment}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
 """
 
 
@@ -165,7 +165,7 @@ class _Source:
 class FlushWriter:
     """Writes flushes and snapshot chunks on its own cursor, each in one transaction. It belongs to the flush thread.
 
-    The caller must first give the group a space for each of its ranges (`StateFile.gain`).
+    The caller must first give the group a tablespace for each of its ranges (`StateFile.gain`).
     """
 
     def __init__(self, file: StateFile) -> None:
@@ -225,7 +225,7 @@ class FlushWriter:
             self._store_large(self._sources[name].rows, f"(SELECT key, epoch, {_SEQ} AS seq, value FROM {name})")
         for row_set in scope.row_sets:
             self._delete_replaced(row_set, flush.mark.keys)
-            insert = _INSERT.format(space=row_set.space, is_own=_is_own(row_set))
+            insert = _INSERT.format(tablespace=row_set.tablespace, is_own=_is_own(row_set))
             written += self._execute("newest", insert)
             self._extend(row_set, flush.mark.keys)
             self._write_history(flush, scope.number, row_set)
@@ -287,10 +287,10 @@ class FlushWriter:
         return int(scalar(self._cursor, statement))
 
     def _write_history(self, flush: Flush, number: int, row_set: RowSet) -> None:
-        segment = {"space": row_set.space, "segment": next(self._file.segments)}
+        segment = {"tablespace": row_set.tablespace, "segment": next(self._file.segments)}
         is_own, sizes, mark = _is_own(row_set), [], flush.mark
         if flush.rolled_back:  # leave out the rows of ranges that the group has lost since
-            ranges = self._file.layout.owners[flush.group].spaces[row_set.space]
+            ranges = self._file.layout.owners[flush.group].tablespaces[row_set.tablespace]
             is_own = f"{index_among(ranges)} % 2 = 1"
         for name, table, statement in (
             ("rolled_back", "oplog", _LOG_ROLLED_BACK),
@@ -362,13 +362,13 @@ class FlushWriter:
                 raise ValueError("it has keys outside the ranges of its snapshot")
             return
         segment = next(self._file.segments)
-        local = f"{row_set.space} AS space, {segment} AS lot"
+        local = f"{row_set.tablespace} AS space, {segment} AS lot"
         if name == "oplog":
             local += f", {key_hash('key')} AS key_hash"
         db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, {columns} {own}")
         head = f"{scope.number}, true, max(epoch), {int(rows['seq'][-1].as_py())}, max(time_ms)"
         sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
-        db.execute(_SEGMENT.format(space=row_set.space, segment=segment, head=head, rows=sizes))
+        db.execute(_SEGMENT.format(tablespace=row_set.tablespace, segment=segment, head=head, rows=sizes))
 
     def end_load(self, name: str, mark: Watermark) -> None:
         """Complete a snapshot by storing its watermark. Raises duckdb.Error."""

@@ -39,10 +39,10 @@ def _listed_segment(db: DuckDBPyConnection) -> int:
     return int(scalar(db, "SELECT value FROM state.meta WHERE name = 'listed_lot'"))
 
 
-def read_history(db: DuckDBPyConnection, file: StateFile, space: int, query: HistoryOf) -> Iterator[VersionRow]:
+def read_history(db: DuckDBPyConnection, file: StateFile, tablespace: int, query: HistoryOf) -> Iterator[VersionRow]:
     """Yield up to `query.limit` versions, newest first. Call this in a transaction. Raises duckdb.Error."""
     has_hash = f"key_hash = {key_hash(blob(query.key))}" if file.is_hashed else "true"
-    conditions = [has_hash, f"key = {blob(query.key)}", f"space = {space}", f"outcome <> {ROLLED_BACK}"]
+    conditions = [has_hash, f"key = {blob(query.key)}", f"space = {tablespace}", f"outcome <> {ROLLED_BACK}"]
     if query.before is not None:
         conditions.append(up_to((query.before[0], query.before[1] - 1)))
     columns, left = f"epoch, seq, {OP_NAME}, value, time_ms, client, number, {IS_LARGE['oplog']}", query.limit

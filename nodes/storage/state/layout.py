@@ -1,8 +1,8 @@
 """The layout maps rows to their owners. A handoff changes the layout and moves no rows.
 
-An *owner* is a group or a detached range. A *space* is a kv table with the history of its keys. Within a space a token
-has one owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one node lag
-independently, so two owners may have the same token in different spaces.
+An *owner* is a group or a detached range. A *tablespace* is a kv table with the history of its keys. Within a
+tablespace a token has one owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one
+node lag independently, so two owners may have the same token in different tablespaces.
 
 Requests belong to no key. They are stored under the number of the owner that wrote them, and its heirs refer to
 them. A client's *floor* is its highest request number that retention has deleted.
@@ -20,21 +20,21 @@ from bus_kv.protocol.codec import Position
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_detached
 from nodes.storage.schema import within
 
-SPARE_SPACES = 2
-"""Spaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""
+SPARE_TABLESPACES = 2
+"""Tablespaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""
 
 
 @dataclass(frozen=True)
 class RowSet:
-    """An owner's rows in one space."""
+    """An owner's rows in one tablespace."""
 
-    space: int
+    tablespace: int
     reach: Ranges
     """The owner's tokens, extended over adjacent free ones so that conditions need fewer bounds."""
 
     @property
     def table(self) -> str:
-        return f"state.kv_{self.space}"
+        return f"state.kv_{self.tablespace}"
 
     @property
     def is_alone(self) -> bool:
@@ -83,7 +83,7 @@ def records_in(row_sets: Iterable[RowSet]) -> str | None:
 class Owner:
     number: int
     """Unique number, never reused."""
-    spaces: Mapping[int, Ranges] = field(default_factory=dict)
+    tablespaces: Mapping[int, Ranges] = field(default_factory=dict)
     sources: Mapping[int, Position] = field(default_factory=dict)
     """Inherited requests: owner number -> last position included."""
     floors: tuple[int, ...] = ()
@@ -91,46 +91,46 @@ class Owner:
 
     @cached_property
     def ranges(self) -> Ranges:
-        return _union(self.spaces.values())
+        return _union(self.tablespaces.values())
 
 
 @dataclass(frozen=True)
 class Layout:
-    """All owners and spaces of a file. Immutable: methods return a new layout."""
+    """All owners and tablespaces of a file. Immutable: methods return a new layout."""
 
     owners: Mapping[str, Owner] = field(default_factory=dict)
     dead: Mapping[int, Ranges] = field(default_factory=dict)
-    """Dead tokens by space. Every space has an entry."""
+    """Dead tokens by tablespace. Every tablespace has an entry."""
     last_number: int = 0
 
     @cached_property
     def owned(self) -> dict[int, Ranges]:
-        """Owned tokens by space. Spaces without owners are omitted and will be dropped."""
+        """Owned tokens by tablespace. Tablespaces without owners are omitted and will be dropped."""
         owners = self.owners.values()
-        owned = {at: _union(o.spaces.get(at, NO_TOKENS) for o in owners) for at in self.dead}
+        owned = {at: _union(o.tablespaces.get(at, NO_TOKENS) for o in owners) for at in self.dead}
         return _non_empty(owned)
 
     def scope(self, name: str) -> Scope:
         owner, row_sets = self.owners[name], []
-        for space, own in sorted(owner.spaces.items()):
-            others = _union([self.owned[space], self.dead[space], owner.ranges]) - own
+        for tablespace, own in sorted(owner.tablespaces.items()):
+            others = _union([self.owned[tablespace], self.dead[tablespace], owner.ranges]) - own
             gaps = [gap for gap in (ALL_TOKENS - others).pairs if own.clipped(*gap)]
-            row_sets.append(RowSet(space, Ranges.of(gaps)))
+            row_sets.append(RowSet(tablespace, Ranges.of(gaps)))
         return Scope(owner.number, tuple(row_sets), owner.sources, owner.floors)
 
-    def space_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:
-        """Choose the space for an owner's new ranges. It may be new, or have dead rows in these ranges.
+    def tablespace_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:
+        """Choose the tablespace for an owner's new ranges. It may be new, or have dead rows in these ranges.
 
-        Each extra space of a group adds statements to its flushes, and each extra group in a space slows down scans.
-        So the aim is one space per group.
+        Each extra tablespace of a group adds statements to its flushes, and each extra group in a tablespace slows down
+        scans. So the aim is one tablespace per group.
         """
-        usable = [space for space, owned in self.owned.items() if not owned & ranges]
-        usable.sort(key=lambda space: bool(self.dead[space] & ranges))
-        if own := [space for space in usable if space in self.owners[name].spaces]:
+        usable = [tablespace for tablespace, owned in self.owned.items() if not owned & ranges]
+        usable.sort(key=lambda tablespace: bool(self.dead[tablespace] & ranges))
+        if own := [tablespace for tablespace in usable if tablespace in self.owners[name].tablespaces]:
             return own[0]
         groups = sum(not is_detached(other) for other in self.owners)
         if usable and self.dead[usable[0]] & ranges:
-            is_reused = len(self.owned) >= groups + SPARE_SPACES
+            is_reused = len(self.owned) >= groups + SPARE_TABLESPACES
         else:
             is_reused = bool(usable) and (is_urgent or len(self.owned) >= groups)
         return usable[0] if is_reused else max(self.dead, default=0) + 1
@@ -146,75 +146,75 @@ class Layout:
     def dropped(self, name: str) -> Layout:
         return self.lost(name, ALL_TOKENS)._without(name) if name in self.owners else self
 
-    def gained(self, name: str, space: int, ranges: Ranges) -> Layout:
-        """Give an owner ranges that are free in this space."""
+    def gained(self, name: str, tablespace: int, ranges: Ranges) -> Layout:
+        """Give an owner ranges that are free in this tablespace."""
         owner = self.owners[name]
-        layout = replace(self, dead={**self.dead, space: self.dead.get(space, NO_TOKENS)})
-        return layout.with_owner(name, replace(owner, spaces=_merged(owner.spaces, {space: ranges})))
+        layout = replace(self, dead={**self.dead, tablespace: self.dead.get(tablespace, NO_TOKENS)})
+        return layout.with_owner(name, replace(owner, tablespaces=_merged(owner.tablespaces, {tablespace: ranges})))
 
     def lost(self, name: str, ranges: Ranges) -> Layout:
-        layout, spaces = self._cut(name, ranges)
-        return replace(layout, dead=_merged(self.dead, spaces))
+        layout, tablespaces = self._cut(name, ranges)
+        return replace(layout, dead=_merged(self.dead, tablespaces))
 
     def given(self, name: str, ranges: Ranges, detached: str, last: Position) -> Layout:
-        layout, spaces = self.cleared(detached)._cut(name, ranges)
-        heir = _heir(layout.owners[detached], self.owners[name], spaces, last)
+        layout, tablespaces = self.cleared(detached)._cut(name, ranges)
+        heir = _heir(layout.owners[detached], self.owners[name], tablespaces, last)
         return layout.with_owner(detached, heir)
 
     def taken(self, name: str, detached: str, last: Position) -> Layout:
         recipient, given = self.owners[name], self.owners[detached]
         assert not recipient.ranges & given.ranges, "H5: a log gains only what it does not have"
-        return self._without(detached).with_owner(name, _heir(recipient, given, given.spaces, last))
+        return self._without(detached).with_owner(name, _heir(recipient, given, given.tablespaces, last))
 
-    def purged(self, space: int, ranges: Ranges) -> Layout:
-        """Mark dead tokens as free. Remove the space if it has no owners."""
-        dead = {**self.dead, space: self.dead[space] - ranges}
-        if space not in self.owned:
-            del dead[space]
+    def purged(self, tablespace: int, ranges: Ranges) -> Layout:
+        """Mark dead tokens as free. Remove the tablespace if it has no owners."""
+        dead = {**self.dead, tablespace: self.dead[tablespace] - ranges}
+        if tablespace not in self.owned:
+            del dead[tablespace]
         return replace(self, dead=dead)
 
     def _cut(self, name: str, ranges: Ranges) -> tuple[Layout, dict[int, Ranges]]:
         owner = self.owners[name]
-        left = _non_empty({space: own - ranges for space, own in owner.spaces.items()})
-        cut = _non_empty({space: own & ranges for space, own in owner.spaces.items()})
-        return self.with_owner(name, replace(owner, spaces=left)), cut
+        left = _non_empty({tablespace: own - ranges for tablespace, own in owner.tablespaces.items()})
+        cut = _non_empty({tablespace: own & ranges for tablespace, own in owner.tablespaces.items()})
+        return self.with_owner(name, replace(owner, tablespaces=left)), cut
 
     def _without(self, name: str) -> Layout:
         return replace(self, owners={n: owner for n, owner in self.owners.items() if n != name})
 
     def encode(self) -> bytes:
-        owners = {n: (o.number, o.spaces, o.sources, o.floors) for n, o in self.owners.items()}
+        owners = {n: (o.number, o.tablespaces, o.sources, o.floors) for n, o in self.owners.items()}
         return cbor2.dumps([owners, self.dead, self.last_number])
 
 
 def decode_layout(encoded: bytes) -> Layout:
-    def typed(spaces: dict[int, list[bytes]]) -> dict[int, Ranges]:
-        return {space: Ranges(bounds) for space, bounds in spaces.items()}
+    def typed(tablespaces: dict[int, list[bytes]]) -> dict[int, Ranges]:
+        return {tablespace: Ranges(bounds) for tablespace, bounds in tablespaces.items()}
 
     fields, dead, last_number = cbor2.loads(encoded)
     owners = {
-        name: Owner(number, typed(spaces), {n: tuple(at) for n, at in sources.items()}, (*floors,))
-        for name, (number, spaces, sources, floors) in fields.items()
+        name: Owner(number, typed(tablespaces), {n: tuple(at) for n, at in sources.items()}, (*floors,))
+        for name, (number, tablespaces, sources, floors) in fields.items()
     }
     return Layout(owners, typed(dead), last_number)
 
 
-def _heir(owner: Owner, other: Owner, spaces: Mapping[int, Ranges], last: Position) -> Owner:
+def _heir(owner: Owner, other: Owner, tablespaces: Mapping[int, Ranges], last: Position) -> Owner:
     """Return `owner` with these tokens added, and with all requests that `other` knows at `last`."""
     sources = dict(owner.sources)
     for number, position in {**other.sources, other.number: last}.items():
         if number != owner.number:
             sources[number] = max(position, sources.get(number, position))
     floors = sorted({*owner.floors, *other.floors, other.number} - {owner.number})
-    return Owner(owner.number, _merged(owner.spaces, spaces), sources, tuple(floors))
+    return Owner(owner.number, _merged(owner.tablespaces, tablespaces), sources, tuple(floors))
 
 
 def _merged(one: Mapping[int, Ranges], other: Mapping[int, Ranges]) -> dict[int, Ranges]:
-    return {**one, **{space: one.get(space, NO_TOKENS) | more for space, more in other.items()}}
+    return {**one, **{tablespace: one.get(tablespace, NO_TOKENS) | more for tablespace, more in other.items()}}
 
 
-def _non_empty(spaces: Mapping[int, Ranges]) -> dict[int, Ranges]:
-    return {space: ranges for space, ranges in spaces.items() if ranges}
+def _non_empty(tablespaces: Mapping[int, Ranges]) -> dict[int, Ranges]:
+    return {tablespace: ranges for tablespace, ranges in tablespaces.items() if ranges}
 
 
 def _union(several: Iterable[Ranges]) -> Ranges:

@@ -301,11 +301,11 @@ class Reader:
         return self._runs_in([s for s in spans if s[0] in half]) | self._runs_in([s for s in spans if s[0] not in half])
 
     def _history_of(self, query: disk.HistoryOf) -> list[disk.VersionRow]:
-        spaces = [s.space for s in self._holding.row_sets if s.reach.has(query.key)]
-        if not spaces:
+        tablespaces = [s.tablespace for s in self._holding.row_sets if s.reach.has(query.key)]
+        if not tablespaces:
             return []
         with transaction(self._cursor, read_only=True):
-            return _page(read_history(self._cursor, self.file, spaces[0], query), query.bytes_max)
+            return _page(read_history(self._cursor, self.file, tablespaces[0], query), query.bytes_max)
 
 
 def _page(rows: Iterable[OplogRow], bytes_max: int) -> list[OplogRow]:

@@ -152,7 +152,7 @@ class ChunkReader:
             seq = _ORDER[name][1]
             sizes = f"SELECT epoch, max({seq}) AS seq, sum({_ROW_BYTES[name]}) AS bytes FROM {rows_of(scope, name)}"
             runs = f"({sizes} WHERE {up_to(copy.last, seq)} AND {copy.only} GROUP BY epoch, {seq} // {SECTION_SEQS})"
-        else:  # a small group may share its space with a large one, whose segments must not become empty sections
+        else:  # a small group may share its tablespace with a large one, whose segments must not become empty sections
             runs = f"(FROM state.lots WHERE {up_to(copy.last)} AND lot IN (SELECT lot FROM {rows_of(scope, name)}))"
         before = f"(sum(bytes) OVER (ORDER BY epoch, seq) - bytes) // {SECTION_BYTES}"
         statement = f"SELECT max((epoch, seq)) FROM (SELECT *, {before} AS section FROM {runs}) GROUP BY section"
@@ -184,11 +184,11 @@ def _remember(cache: dict[Any, Any], key: object, value: object) -> None:
 
 
 def rows_of(scope: Scope, name: str) -> str | None:
-    """Return an SQL relation with an owner's rows in one of TABLES, or None if the owner has no space."""
+    """Return an SQL relation with an owner's rows in one of TABLES, or None if the owner has no tablespace."""
     if name == "kv":
         return records_in(scope.row_sets)
     if name in HISTORY:
-        selects = [f"FROM state.{name} WHERE space = {s.space} AND {s.own_keys}" for s in scope.row_sets]
+        selects = [f"FROM state.{name} WHERE space = {s.tablespace} AND {s.own_keys}" for s in scope.row_sets]
         return f"({' UNION ALL '.join(selects)})" if selects else None
     if name == "forgotten":
         return "(SELECT DISTINCT * FROM state.forgotten)"

@@ -416,7 +416,7 @@ class StateStore:
         return disk.Flushed(file.marks[group], file.marks[detached] if flush.gives else None, clients)
 
     def _prepare(self, flush: disk.Flush) -> None:
-        """Read the clients of a detached range that the flush takes, and assign a space to its other new ranges."""
+        """Read the clients of a detached range that the flush takes, and assign a tablespace to its other new ranges."""
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
@@ -428,17 +428,17 @@ class StateStore:
             self._gain(flush.group, ranges - own)
 
     def _gain(self, name: str, ranges: Ranges) -> None:
-        """Assign a space to new, empty ranges. Readers see the new layout before any row is written."""
+        """Assign a tablespace to new, empty ranges. Readers see the new layout before any row is written."""
         if not ranges:
             return
         file = self._file
-        space = file.layout.space_for(name, ranges, self._is_urgent)
-        while dead := file.layout.dead.get(space, NO_TOKENS) & ranges:
+        tablespace = file.layout.tablespace_for(name, ranges, self._is_urgent)
+        while dead := file.layout.dead.get(tablespace, NO_TOKENS) & ranges:
             if self._closing.is_set():
                 raise _Closed
-            file.delete_dead(space, dead)
-        is_new = space not in file.layout.dead
-        file.gain(name, space, ranges)
+            file.delete_dead(tablespace, dead)
+        is_new = tablespace not in file.layout.dead
+        file.gain(name, tablespace, ranges)
         if is_new:
             self._checkpoint()  # a new table must not depend on WAL replay
 
@@ -551,15 +551,15 @@ class StateStore:
         return self._retention.thin(self._file, self.history_ms())
 
     def _delete_dead(self) -> bool:
-        """Drop all spaces without owners, and delete one slice of dead rows."""
+        """Drop all tablespaces without owners, and delete one slice of dead rows."""
         layout = self._file.layout
-        spaces = [space for space in layout.dead if space not in layout.owned]
-        for space in spaces + [space for space in layout.owned if layout.dead[space]][:1]:
-            self._file.delete_dead(space, layout.dead[space])
+        tablespaces = [tablespace for tablespace in layout.dead if tablespace not in layout.owned]
+        for tablespace in tablespaces + [tablespace for tablespace in layout.owned if layout.dead[tablespace]][:1]:
+            self._file.delete_dead(tablespace, layout.dead[tablespace])
         return any(self._file.layout.dead.values())
 
     def _collect(self) -> bool:
-        return self._file.do(partial(collect_large, spaces=self._file.layout.dead))
+        return self._file.do(partial(collect_large, tablespaces=self._file.layout.dead))
 
     def _list_keys(self) -> bool:
         return self._file.is_hashed and self._file.do(list_keys)

@@ -107,11 +107,11 @@ def with_large(db: DuckDBPyConnection, rows: Any) -> Iterator[Any]:
     yield rows[start:]
 
 
-def collect_large(db: DuckDBPyConnection, spaces: Iterable[int]) -> bool:
+def collect_large(db: DuckDBPyConnection, tablespaces: Iterable[int]) -> bool:
     """Delete large values whose version no record and no oplog row has. Return whether more may be left."""
     if not db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall():
         return False
-    tables = ["state.oplog", *[f"state.kv_{space}" for space in spaces]]
+    tables = ["state.oplog", *[f"state.kv_{tablespace}" for tablespace in tablespaces]]
     unused = " ".join([f"ANTI JOIN {table} USING (epoch, seq)" for table in tables])
     before = "sum(bytes) OVER (ORDER BY number) - bytes"
     statement = f"SELECT number, bytes FROM state.large {unused} QUALIFY {before} < {COLLECTED_BYTES_MAX}"

@@ -77,7 +77,7 @@ class Scans:
 
     def _read_rows(self, group: str, own: Sequence[ShardBounds], row_set: RowSet, scan: Scan) -> Iterator[Any]:
         view, columns, conditions = scan["view"], scan["columns"], scan["conditions"]
-        mark, ranges = self._marks[group], self._layout.owners[group].spaces[row_set.space]
+        mark, ranges = self._marks[group], self._layout.owners[group].tablespaces[row_set.tablespace]
         shards = _wanted(_clipped(own, ranges), group, view, conditions)
         if not shards:
             return
@@ -119,14 +119,14 @@ class Scans:
         return bool(self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
 
     def _pieces(self, view: str, row_set: RowSet, has_values: bool, shards: Sequence[ShardBounds]) -> Iterator[str]:
-        """Yield conditions that divide the rows of their space into pieces."""
+        """Yield conditions that divide the rows of their tablespace into pieces."""
         if view in ("oplog", "txns"):
             segments = self._db.execute(
                 f"SELECT min(lot), max(lot) FROM (SELECT lot, sum(bytes) OVER (ORDER BY lot) // {PIECE_BYTES} "
-                f"AS piece FROM state.lots WHERE space = {row_set.space}) GROUP BY piece ORDER BY piece"
+                f"AS piece FROM state.lots WHERE space = {row_set.tablespace}) GROUP BY piece ORDER BY piece"
             ).fetchall()
             for first, last in segments:
-                yield f"space = {row_set.space} AND lot BETWEEN {first} AND {last}"
+                yield f"space = {row_set.tablespace} AND lot BETWEEN {first} AND {last}"
         elif view == "locks" or _are_few_keys(shards):
             yield "true"
         else:

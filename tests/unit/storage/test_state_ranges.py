@@ -84,11 +84,11 @@ def test_dead_rows_leave_the_disk_despite_a_restart_and_a_full_disk(
     dead: queue.Queue[Ranges] = queue.Queue()
     original, failures = StateFile.delete_dead, [duckdb.IOException("No space left on device")]
 
-    def delete_dead(file: StateFile, space: int, ranges: Ranges) -> None:
+    def delete_dead(file: StateFile, tablespace: int, ranges: Ranges) -> None:
         if failures:
             raise failures.pop()
-        original(file, space, ranges)
-        dead.put(file.layout.dead[space])
+        original(file, tablespace, ranges)
+        dead.put(file.layout.dead[tablespace])
 
     monkeypatch.setattr(StateFile, "delete_dead", delete_dead)
     monkeypatch.setattr("nodes.storage.state.store.CHORE_RETRY_S", 0.0)
