@@ -110,9 +110,9 @@ async def _serve(options: ServerOptions, bus: NatsBus, stop: asyncio.Event, stac
     bus.on_restored = reconnected
     bus.on_max_payload = machine.set_max_payload
     machine.set_max_payload(bus.max_payload_bytes)
-    chores = bus.follow_max_payload(options.knobs.max_payload_check_s), _warn_of_one_replica(store)
+    background = bus.follow_max_payload(options.knobs.max_payload_check_s), _warn_of_one_replica(store)
     # A coordinator that halts still hands over its lease.
-    await run_server(driver, stop, leave, *chores, leaves_after_failure=True)
+    await run_server(driver, stop, leave, *background, leaves_after_failure=True)
     return 0
 
 

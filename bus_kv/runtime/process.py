@@ -99,16 +99,16 @@ async def run_server(
     driver: Driver,
     stop: asyncio.Event,
     leave: Callable[[], Awaitable[None]],
-    *chores: Coroutine[None, None, None],
+    *background: Coroutine[None, None, None],
     leaves_after_failure: bool = False,
 ) -> None:
-    """Run the driver and the chores until `stop` is set or the machine halts. Then run the driver during `leave`.
+    """Run the driver and the `background` tasks until `stop` is set or the machine halts. Then run the driver during `leave`.
 
     Raises ProcessError if the machine has halted with an error.
     """
     turns = asyncio.create_task(driver.run())
     stopping = asyncio.create_task(stop.wait())
-    tasks = [asyncio.create_task(chore) for chore in chores]
+    tasks = [asyncio.create_task(each) for each in background]
     await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
     for task in (stopping, *tasks):
         task.cancel()

@@ -3,7 +3,7 @@
 Ages are measured in log time, so a paused node deletes no request whose repeat must still get its first result (R6).
 
 `apply` drops whole segments when they are older than the longest history of any keyspace, or exceed the size limit.
-`thin` deletes the rows of the keyspaces with a shorter history from the segments that remain.
+`shorten_histories` deletes the rows of the keyspaces with a shorter history from the segments that remain.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from nodes.storage.state.layout import Layout
 
 DEDUPLICATED_MAX = 16
 """Maximum number of former owners whose requests are deduplicated in one pass. Flushes wait for the pass."""
-THINNED_ROWS_MAX = 500_000
-"""Rows that one step of `thin` examines, unless a single segment has more. Flushes wait for the step."""
+SHORTENED_ROWS_MAX = 500_000
+"""Rows that one step of `shorten_histories` examines, unless a single segment has more. Flushes wait for the step."""
 _DROPPED_SEGMENTS = """
 SELECT lot FROM (
     SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms
@@ -65,20 +65,20 @@ class Retention:
         self._knobs = knobs
         self._deduplicated: set[int] = set()
         """Former owners whose requests are already deduplicated."""
-        self._thinned: dict[tuple[int, Ranges], int] = {}
+        self._shortened: dict[tuple[int, Ranges], int] = {}
         """(time to keep in ms, tokens) -> the segment up to which these tokens have no history left."""
 
-    def thin(self, file: StateFile, history_ms: Mapping[bytes, int]) -> bool:
+    def shorten_histories(self, file: StateFile, history_ms: Mapping[bytes, int]) -> bool:
         """Delete some history that is kept for less than the longest time. Return whether more is due.
 
         `history_ms` has the keyspaces with their own setting, by prefix. Raises duckdb.Error.
         """
         tokens = self._tokens_by_keep_ms(history_ms)
         shorter = [(keep_ms, own) for keep_ms, own in tokens.items() if keep_ms < max(tokens)]
-        self._thinned = {rule: self._thinned.get(rule, -1) for rule in shorter}
+        self._shortened = {rule: self._shortened.get(rule, -1) for rule in shorter}
         has_more = False
-        for rule, done in self._thinned.items():
-            self._thinned[rule], is_cut_short = file.do(partial(_thin, file, *rule, done))
+        for rule, done in self._shortened.items():
+            self._shortened[rule], is_cut_short = file.do(partial(_shorten, file, *rule, done))
             has_more |= is_cut_short
         return has_more
 
@@ -89,7 +89,7 @@ class Retention:
         return tokens
 
     def apply(self, file: StateFile, history_ms: Mapping[bytes, int]) -> None:
-        """Run one pass of retention. For `history_ms` see `thin`. Raises duckdb.Error."""
+        """Run one pass of retention. For `history_ms` see `shorten_histories`. Raises duckdb.Error."""
         # A separate transaction: readers must stop referring to another owner's floors before these rise.
         file.change(partial(_copy_floors, file.layout))
         file.change(partial(self._forget, file, max(self._tokens_by_keep_ms(history_ms))))
@@ -167,7 +167,7 @@ def _delete_history(db: DuckDBPyConnection, file: StateFile, condition: str, par
         db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
 
 
-def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPyConnection) -> tuple[int, bool]:
+def _shorten(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPyConnection) -> tuple[int, bool]:
     """Delete old rows of these tokens from the segments after `done`. Return the new `done`, and whether to go on now.
 
     `done` passes the segments that are old as a whole, or each pass would read the keys of all old rows. A step takes a
@@ -177,7 +177,7 @@ def _thin(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckDBPy
     later = f"FROM state.lots WHERE lot > {done}"
     end = scalar(db, f"SELECT min(lot) {later} AND NOT ({is_old})")
     old = f"{later} AND lot < {_NO_END[0] if end is None else end}"
-    steps = f"SELECT lot, sum(written) OVER (ORDER BY lot) - written < {THINNED_ROWS_MAX} AS is_taken {old}"
+    steps = f"SELECT lot, sum(written) OVER (ORDER BY lot) - written < {SHORTENED_ROWS_MAX} AS is_taken {old}"
     statement = f"SELECT coalesce(max(lot) FILTER (is_taken), {done}), count(*) FILTER (NOT is_taken) FROM ({steps})"
     last, left = db.execute(statement).fetchall()[0]
     taken = f"lot > {done} AND lot <= {last}"

@@ -4,7 +4,7 @@ One thread writes flushes, one serves lookups, one serves pages, one serves the 
 SQL_THREADS feed the SQL processes. A commit waits for none of them: acknowledged writes are in the log, and stay in
 memory until their flush is durable.
 
-Between flushes the flush thread does maintenance: the chores in `StateStore`, and checkpoints. If the disk is
+Between flushes the flush thread does maintenance: the background tasks in `StateStore`, and checkpoints. If the disk is
 full, a flush is retried until there is space. A damaged file stops the node.
 """
 
@@ -80,9 +80,9 @@ a checkpoint after scattered writes rewrites DuckDB's whole index of the keys.""
 CHECKPOINT_WAL_BYTES, CHECKPOINT_MEMORY_SHARE = 64 << 20, 8
 """Rows stay in memory until a checkpoint, so the WAL is limited to this size and to this share of the memory."""
 CHECKPOINT_RETRY_S = 1.0
-CHORE_PAUSE = 2
-"""Pause between two steps of a chore, as a multiple of a step's duration."""
-CHORE_RETRY_S = 2.0
+TASK_PAUSE = 2
+"""Pause between two steps of a background task, as a multiple of a step's duration."""
+TASK_RETRY_S = 2.0
 LISTING_INTERVAL_S = 10.0
 URGENT_S = 1.0
 """Delay of maintenance after an urgent flush, because the next step of the handoff follows soon."""
@@ -101,7 +101,7 @@ Read = TypeVar("Read", bound=disk.PointQuery | disk.ScanStep | disk.Sql)
 
 
 @dataclass(slots=True)
-class _Chore:
+class _BackgroundTask:
     """A task of maintenance. `step` does a part of it in one transaction, and returns whether more is left."""
 
     name: str
@@ -142,13 +142,13 @@ class StateStore:
         """Time at which the node counts as idle unless another flush arrives."""
         self._flushed_bytes = 0
         """Bytes of operations flushed since the last checkpoint."""
-        self._chores = [
-            _Chore("retention", self._retain, knobs.retention_interval_s),
-            _Chore("the retention of keyspaces", self._thin, knobs.retention_interval_s),
-            _Chore("the deletion of dead rows", self._delete_dead, 0.0),
-            _Chore("the deletion of purged history", Eraser(self._file).step, knobs.retention_interval_s),
-            _Chore("the deletion of large values", self._collect, knobs.retention_interval_s),
-            _Chore("the listing of the oplog's keys", self._list_keys, LISTING_INTERVAL_S),
+        self._tasks = [
+            _BackgroundTask("retention", self._retain, knobs.retention_interval_s),
+            _BackgroundTask("the retention of keyspaces", self._shorten, knobs.retention_interval_s),
+            _BackgroundTask("the deletion of dead rows", self._delete_dead, 0.0),
+            _BackgroundTask("the deletion of purged history", Eraser(self._file).step, knobs.retention_interval_s),
+            _BackgroundTask("the deletion of large values", self._collect, knobs.retention_interval_s),
+            _BackgroundTask("the listing of the oplog's keys", self._list_keys, LISTING_INTERVAL_S),
         ]
         self._failures: dict[str, list[str]] = {}
         """The reasons of the latest failures in a row, by task."""
@@ -348,7 +348,7 @@ class StateStore:
 
     def _idle_s(self) -> float:
         """Return how long to wait for a flush before the next maintenance."""
-        due_ns = min([chore.due_ns for chore in self._chores if chore.has_more], default=None)
+        due_ns = min([task.due_ns for task in self._tasks if task.has_more], default=None)
         if due_ns is None:
             return IDLE_S
         due_ns = max(due_ns, self._urgent_until_ns)
@@ -499,9 +499,9 @@ class StateStore:
         if self._is_urgent and can_wait and self._file.wal_bytes() < 2 * self._checkpoint_wal_bytes:
             return
         self._maintained_ns = now_ns
-        for chore in self._chores:
-            if now_ns >= chore.due_ns:
-                self._work_on(chore)
+        for task in self._tasks:
+            if now_ns >= task.due_ns:
+                self._work_on(task)
         wal_bytes = self._file.wal_bytes()
         # Bulk appends bypass the WAL, so its size alone understates the work of a replay.
         written = max(wal_bytes, self._flushed_bytes)
@@ -516,20 +516,20 @@ class StateStore:
         elif due and wal_bytes:
             self._checkpoint()
 
-    def _work_on(self, chore: _Chore) -> None:
+    def _work_on(self, task: _BackgroundTask) -> None:
         began_ns = self._clock.now_ns()
         try:
-            chore.has_more = chore.step()
+            task.has_more = task.step()
         except duckdb.Error as error:
-            self._note_failure(chore.name, first_line(error))
+            self._note_failure(task.name, first_line(error))
             self._recover(error)
-            pause_ns = int(CHORE_RETRY_S * SECOND_NS)
+            pause_ns = int(TASK_RETRY_S * SECOND_NS)
         else:
-            self._note_failure(chore.name, "")
-            pause_ns = CHORE_PAUSE * (self._clock.now_ns() - began_ns)
-            if not chore.has_more:
-                pause_ns = int(chore.interval_s * SECOND_NS)
-        chore.due_ns = self._clock.now_ns() + pause_ns
+            self._note_failure(task.name, "")
+            pause_ns = TASK_PAUSE * (self._clock.now_ns() - began_ns)
+            if not task.has_more:
+                pause_ns = int(task.interval_s * SECOND_NS)
+        task.due_ns = self._clock.now_ns() + pause_ns
 
     def _note_failure(self, task: str, reason: str) -> None:
         """Record the outcome of a task; "" is a success. The second failure in a row shows in health."""
@@ -547,8 +547,8 @@ class StateStore:
         self._retention.apply(self._file, self.history_ms())
         return False
 
-    def _thin(self) -> bool:
-        return self._retention.thin(self._file, self.history_ms())
+    def _shorten(self) -> bool:
+        return self._retention.shorten_histories(self._file, self.history_ms())
 
     def _delete_dead(self) -> bool:
         """Drop all tablespaces without owners, and delete one slice of dead rows."""

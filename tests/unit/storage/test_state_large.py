@@ -28,8 +28,8 @@ MB = 1_000_000
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run each chore after each flush, and again and again in between."""
-    for name in ("IDLE_S", "LISTING_INTERVAL_S", "CHORE_RETRY_S", "CHECKPOINT_RETRY_S"):
+    """Run each background task after each flush, and again and again in between."""
+    for name in ("IDLE_S", "LISTING_INTERVAL_S", "TASK_RETRY_S", "CHECKPOINT_RETRY_S"):
         monkeypatch.setattr(store, name, 0.0)
     monkeypatch.setattr(support, "DEFAULT_KNOBS", replace(support.DEFAULT_KNOBS, retention_interval_s=1e-9))
 

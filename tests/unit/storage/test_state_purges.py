@@ -1,4 +1,4 @@
-"""Purges in the state: every reader omits the purged history at once, and a chore deletes it."""
+"""Purges in the state: every reader omits the purged history at once, and a background task deletes it."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -30,15 +30,15 @@ def state(tmp_path: Path) -> Iterator[State]:
 
 
 def erase(state: State) -> int:
-    """Run a pass of the chore, and return its steps. The flush thread must be idle."""
+    """Run a pass of the background task, and return its steps. The flush thread must be idle."""
     eraser, steps = purges.Eraser(state.store._file), 1
     while eraser.step():
         steps += 1
     return steps
 
 
-def without_chores(state: State) -> None:
-    state.store._chores = []
+def without_tasks(state: State) -> None:
+    state.store._tasks = []
 
 
 def stored(state: State) -> list[tuple[bytes, int]]:
@@ -47,7 +47,7 @@ def stored(state: State) -> list[tuple[bytes, int]]:
 
 def test_readers_omit_purged_rows_before_and_after_they_are_deleted(state: State, tmp_path: Path) -> None:
     writer = Writer()
-    without_chores(state)
+    without_tasks(state)
     state.ask(writer.flush(puts([KEY], LARGE), puts([OTHER]), purge(KEY)))
     state.ask(writer.flush(puts([KEY], b"secret")))
     state.ask(writer.flush(purge(KEY, KEY), puts([KEY], b"new")))
@@ -82,7 +82,7 @@ def test_a_pass_reads_only_the_segments_of_its_keys_and_keeps_later_tombstones(
     monkeypatch.setattr(history, "RUN_ROWS", 1)
     monkeypatch.setattr(purges, "STEP_ROWS", 1)
     writer, file = Writer(), state.store._file
-    without_chores(state)
+    without_tasks(state)
     for key in (KEY, OTHER, OTHER, OTHER, OTHER):
         state.ask(writer.flush(puts([key])))
         file.do(history.list_keys)
@@ -101,7 +101,7 @@ def test_a_rolled_back_write_that_is_reported_after_the_purge_is_not_stored(stat
     writer, old = Writer(), Writer()
     old.epoch = 2
     lost = old.flush(puts([KEY], b"secret"), puts([OTHER])).batches
-    without_chores(state)
+    without_tasks(state)
     state.ask(writer.flush(purge(KEY)))
     erase(state)
     if is_forgotten:
@@ -116,7 +116,7 @@ def test_a_tombstone_dies_with_its_range(state: State) -> None:
     """A range that is created again may be in a group with lower epochs."""
     writer, again = Writer(), Writer("g2")
     again.epoch = 1
-    without_chores(state)
+    without_tasks(state)
     state.ask(writer.flush(purge(KEY)))
     state.ask(Drop("g1"))
     state.store._delete_dead()

@@ -31,7 +31,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
     """Start a store that deletes nothing in the background."""
     monkeypatch.setattr(state_file, "SLICE_ROWS", 30)
     state = State(tmp_path)
-    state.store._chores.clear()
+    state.store._tasks.clear()
     yield state
     state.store.close()
     assert state.failures.empty()
@@ -91,7 +91,7 @@ def test_dead_rows_leave_the_disk_despite_a_restart_and_a_full_disk(
         dead.put(file.layout.dead[tablespace])
 
     monkeypatch.setattr(StateFile, "delete_dead", delete_dead)
-    monkeypatch.setattr("nodes.storage.state.store.CHORE_RETRY_S", 0.0)
+    monkeypatch.setattr("nodes.storage.state.store.TASK_RETRY_S", 0.0)
     state.store = State(tmp_path).store
     slices = 1
     while dead.get(timeout=ANSWER_WITHIN_S):

@@ -39,7 +39,7 @@ def test_old_operations_are_deleted_by_log_time(tmp_path: Path, writer: Writer) 
 
 def test_each_keyspace_keeps_its_own_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first two keyspaces adjoin, and were gained together. The cluster's own time applies to the second."""
-    monkeypatch.setattr(retention, "THINNED_ROWS_MAX", 1)
+    monkeypatch.setattr(retention, "SHORTENED_ROWS_MAX", 1)
     short, usual, long = prefixes = [prefix_of(1, "hash"), prefix_of(2, "range"), prefix_of(3, "range")]
     ranges = Ranges.of(map(token_range, prefixes))
     origins = tuple(Origin(start, end, 1, (0, 0), (1, 1)) for start, end in ranges.pairs)
@@ -52,7 +52,7 @@ def test_each_keyspace_keeps_its_own_history(tmp_path: Path, monkeypatch: pytest
     file, history_ms = StateFile(tmp_path, INCARNATION, 256, None), {short: 1000, long: 7500}
     rules = retention.Retention(replace(DEFAULT_KNOBS, oplog_keep_s=4))
     rules.apply(file, history_ms)
-    while rules.thin(file, history_ms):
+    while rules.shorten_histories(file, history_ms):
         pass
     kept = file.fetch("SELECT key[:4], list(time_ms // 1000 ORDER BY seq) FROM state.oplog GROUP BY 1")
     assert dict(kept) == {short: [9], usual: [6, 9], long: [2, 4, 6, 9]}
