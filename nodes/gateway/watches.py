@@ -1,7 +1,7 @@
 """The gateway's side of a watch: the long poll `bkv.changes` (DESIGN.md, "Watches").
 
-A poll *sweeps* the groups of its keys one after the other, and replies with the first changes that it finds. If there
-are none, it waits until a member of one of these groups wakes it, and sweeps again. Sweeps begin at *ticks*. The more
+A poll reads the groups of its keys in turn (a *pass*), and replies with the first changes that it finds. If there
+are none, it waits until a member of one of these groups wakes it, and reads again. Passes begin at *ticks*. The more
 watchers a node has, the rarer are its ticks, so watchers cannot take the node's time from writers.
 """
 
@@ -36,7 +36,7 @@ REPLY_NS = 1_000_000
 WAITER_NS = 500_000
 SUBRANGE_NS = 20_000
 TICK_NS_MAX = 500 * MILLISECOND_NS
-"""Each reply, waiter and swept subrange delays the next tick by this much, up to the maximum."""
+"""Each reply, waiter and subrange read delays the next tick by this much, up to the maximum."""
 RETRY_NS = 20 * MILLISECOND_NS
 """Pause after both a follower and the primary have refused a read. It grows with the number of failures."""
 AVOID_KEEPALIVES = 5
@@ -49,8 +49,8 @@ PAGE_BYTES = 6 * KEY_BYTES_MAX
 """A small message allows one such page per this many bytes. A `Read` has the bound of each subrange twice."""
 
 
-class _Leg(NamedTuple):
-    """The subranges of one group. Those of a moving shard are a leg of their own, which `recipient` may have by now."""
+class _Source(NamedTuple):
+    """The subranges of one group. Those of a moving shard are a source of their own, which `recipient` may have by now."""
 
     group: str
     recipient: str
@@ -70,21 +70,21 @@ class _Poll:
     """`given`, advanced over the positions that have no changes of the watched keys."""
     until_ns: int
     clients: list[ReplyTo] = field(default_factory=list)
-    legs: list[_Leg] = field(default_factory=list)
-    """The legs that this sweep has yet to read."""
-    swept: list[tuple[str, str, list[Subrange]]] = field(default_factory=list)
-    """(group, member, subranges) of the legs that had no changes."""
+    sources: list[_Source] = field(default_factory=list)
+    """The sources that this pass has yet to read."""
+    unchanged: list[tuple[str, str, list[Subrange]]] = field(default_factory=list)
+    """(group, member, subranges) of the sources that had no changes."""
     read: Read | None = None
     """The read in flight, or the one that failed last."""
     node: str = ""
     """The member that has yet to answer the read."""
     failures: Counter[str] = field(default_factory=Counter)
-    """Failed reads in a row, by leg."""
+    """Failed reads in a row, by source."""
     is_looping: bool = False
     """Whether `Watches._read_next` is running. An answer then sets `has_next` instead of recursing."""
     has_next: bool = False
     give_up_ns: int = 0
-    """The end of the time for this sweep. 0 while the poll waits."""
+    """The end of the time for this pass. 0 while the poll waits."""
 
 
 @dataclass(slots=True, eq=False)
@@ -111,7 +111,7 @@ class Watches:
         self.feeds = Feeds(node)
         self._polls: dict[ChangesRequest, _Poll] = {}
         self.due: dict[_Poll, None] = {}
-        """The polls that sweep at the next tick."""
+        """The polls that read at the next tick."""
         self._waits: dict[tuple[str, bytes, KeyRange], _Wait] = {}
         self.timers = Timers[_Poll]()
         self._avoid_until_ns: dict[str, int] = {}
@@ -137,19 +137,19 @@ class Watches:
         self._clients += 1
         poll.clients.append(reply_to)
 
-    # ---- a sweep ----
+    # ---- a pass ----
 
-    def _sweep(self, poll: _Poll) -> None:
-        """Choose the legs to read with the current map, and read the first."""
+    def _begin_pass(self, poll: _Poll) -> None:
+        """Choose the sources to read with the current map, and read the first."""
         node, request = self._node, poll.request
         poll.give_up_ns = poll.give_up_ns or node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
-        poll.swept = []
+        poll.unchanged = []
         if any(version > node.map.map_version for *_, version in points_of(poll.cursor.subranges)):
             node.fetch_map()
         try:
             if request.cursor is None and poll.cursor is poll.given:  # the keyspace may be new
                 poll.cursor = poll.given = _cursor_of(request, node.map)
-            poll.cursor, legs = _plan(request, poll.cursor, node.map)
+            poll.cursor, sources = _plan(request, poll.cursor, node.map)
         except BusKVError as error:
             if error.retriable:
                 self._fail(poll, error.message)
@@ -157,40 +157,40 @@ class Watches:
                 self._reply(poll, error)
             return
         self._delay_tick(SUBRANGE_NS * len(poll.cursor.subranges))
-        begun = [leg for leg in legs if leg.subranges[0].point is not None]
-        unread = [leg for leg in legs if leg.subranges[0].point is None]
+        begun = [source for source in sources if source.subranges[0].point is not None]
+        unread = [source for source in sources if source.subranges[0].point is None]
         if request.cursor is None and not request.values:
-            poll.legs = unread
+            poll.sources = unread
         else:
             first = poll.cursor.turn % max(len(begun), 1)
-            poll.legs = begun[first:] + begun[:first]
+            poll.sources = begun[first:] + begun[:first]
             pages_max = min(PAGES_MAX, node.sizes.message // PAGE_BYTES)
             if unread and len({*points_of(poll.cursor.subranges)}) < len(begun) + pages_max:
-                poll.legs = []
-            poll.legs += unread[:1]
+                poll.sources = []
+            poll.sources += unread[:1]
         self._read_next(poll)
 
     def _read_next(self, poll: _Poll) -> None:
-        """Read legs until one has to be waited for. A loop, because local replicas answer at once."""
+        """Read sources until one has to be waited for. A loop, because local replicas answer at once."""
         poll.has_next = True
         if poll.is_looping:
             return
         poll.is_looping = True
         while poll.has_next:
             poll.has_next = False
-            self._read_leg(poll) if poll.legs else self._wait(poll)
+            self._read_source(poll) if poll.sources else self._wait(poll)
         poll.is_looping = False
 
-    def _read_leg(self, poll: _Poll) -> None:
-        node, request, leg = self._node, poll.request, poll.legs[0]
-        failures = poll.failures[leg.name]
-        is_taken = bool(leg.recipient) and failures // 2 % 2 == 1
-        group = node.map.groups.get(leg.recipient if is_taken else leg.group)
+    def _read_source(self, poll: _Poll) -> None:
+        node, request, source = self._node, poll.request, poll.sources[0]
+        failures = poll.failures[source.name]
+        is_taken = bool(source.recipient) and failures // 2 % 2 == 1
+        group = node.map.groups.get(source.recipient if is_taken else source.group)
         if group is None:
-            self._fail(poll, f"group {leg.group} is gone")
+            self._fail(poll, f"group {source.group} is gone")
             return
         values = request.values or request.cursor is not None
-        subranges = leg.subranges[:1] if values and leg.subranges[0].point is None else leg.subranges
+        subranges = source.subranges[:1] if values and source.subranges[0].point is None else source.subranges
         poll.read = read = Read(
             group.id, subranges, request.keys, values, request.limit, request.keys_only, request.details
         )
@@ -221,7 +221,7 @@ class Watches:
 
     def _on_answer(self, poll: _Poll, read: Read, member: str, answer: KeyChanges | Refused) -> None:
         """Take a member's answer. A late one is as good as any, so a slow disk does not stop the watch."""
-        if poll.read != read or not poll.legs:
+        if poll.read != read or not poll.sources:
             return
         if isinstance(answer, Refused) or not _is_answer_to(read, answer.segments):
             reason = answer.reason if isinstance(answer, Refused) else ""
@@ -229,7 +229,7 @@ class Watches:
                 self._fail(poll, reason)
             return
         poll.read, poll.node = None, ""
-        del poll.failures[poll.legs.pop(0).name]
+        del poll.failures[poll.sources.pop(0).name]
         poll.cursor = poll.cursor.replaced(answer.segments)
         if answer.lost:
             self._reply(poll, _too_old(answer.lost, poll.cursor, answer.since))
@@ -237,17 +237,17 @@ class Watches:
         if read.values and read.segments[0].point is None and not answer.changes:
             answer = structs.replace(answer, lag_ms=1)  # an empty page does not mean that nothing has changed
         if answer.changes or answer.lag_ms:
-            answered = len(poll.swept) + 1  # the next poll begins with the leg after this one
-            poll.cursor = replace(poll.cursor, turn=(poll.cursor.turn + answered) % (answered + len(poll.legs)))
+            answered = len(poll.unchanged) + 1  # the next poll begins with the source after this one
+            poll.cursor = replace(poll.cursor, turn=(poll.cursor.turn + answered) % (answered + len(poll.sources)))
             self._reply(poll, answer)
             return
-        poll.swept.append((read.group, member, answer.segments))
+        poll.unchanged.append((read.group, member, answer.segments))
         self._read_next(poll)
 
     def _fail(self, poll: _Poll, reason: str) -> None:
-        """Sweep again with another member. A group that stays unreadable ends the poll, so the client hears of it."""
+        """Read again with another member. A group that stays unreadable ends the poll, so the client hears of it."""
         node = self._node
-        poll.node, name = "", poll.legs[0].name if poll.legs else ""
+        poll.node, name = "", poll.sources[0].name if poll.sources else ""
         poll.failures[name] += 1
         retry_ns = node.now_ns + RETRY_NS * (poll.failures[name] // 2)
         if retry_ns >= poll.give_up_ns:
@@ -259,18 +259,18 @@ class Watches:
             node.fetch_map()
         self.timers.start(poll.id, retry_ns, poll)
 
-    # ---- between sweeps ----
+    # ---- between passes ----
 
     def _wait(self, poll: _Poll) -> None:
-        """Wait for a change after a sweep that found none, or reply if the time is over."""
+        """Wait for a change after a pass that found none, or reply if the time is over."""
         node, request = self._node, poll.request
         if request.cursor is None or node.now_ns >= poll.until_ns:
             self._reply(poll, KeyChanges([], [], 0))
             return
         poll.give_up_ns = 0
         until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
-        self.timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
-        for group, member, subranges in poll.swept:
+        self.timers.start(poll.id, until_ns + LATE_NS if poll.unchanged else until_ns, poll)
+        for group, member, subranges in poll.unchanged:
             name, after = (group, poll.cursor.prefix, request.keys), min(points_of(subranges))[:2]
             known = self._waits.get(name)
             if known and known.after <= after and node.now_ns < known.until_ns <= until_ns:
@@ -285,13 +285,13 @@ class Watches:
                 node.calls.ask(member, AwaitChange(wait), on_woken)
 
     def _on_woken(self, name: tuple[str, bytes, KeyRange], shared: _Wait, reply: Woken | Refused) -> None:
-        """Skip the positions without changes. Under load they would leave the buffer before the next sweep."""
+        """Skip the positions without changes. Under load they would leave the buffer before the next pass."""
         if self._waits.get(name) is shared:
             del self._waits[name]
         quiet = reply.quiet if isinstance(reply, Woken) else shared.after
         for poll, subranges in shared.polls:
-            # Only a poll that still waits since the same sweep is at these subranges.
-            if poll.clients and not poll.give_up_ns and any(s is subranges for *_, s in poll.swept):
+            # Only a poll that still waits since the same pass is at these subranges.
+            if poll.clients and not poll.give_up_ns and any(s is subranges for *_, s in poll.unchanged):
                 skipped = [s._replace(point=max(s.point, (*quiet, s.point[2]))) for s in subranges if s.point]
                 poll.cursor = poll.cursor.replaced(skipped)
                 self.due[poll] = None
@@ -307,11 +307,11 @@ class Watches:
         changed = {k for k in old.keyspaces if old.group_ranges(k) != map.group_ranges(k)}
         changed |= changed_records(old.keyspaces, map.keyspaces).keys()
         for poll in [poll for poll in self.timers.items() if not poll.give_up_ns]:
-            if poll.request.keyspace in changed or any(is_gone(*leg[:2]) for leg in poll.swept):
+            if poll.request.keyspace in changed or any(is_gone(*source[:2]) for source in poll.unchanged):
                 self.due[poll] = None
 
     def next_work_ns(self) -> int:
-        """Return the time of the next tick that has polls to sweep or waiters to wake."""
+        """Return the time of the next tick that has polls to continue or waiters to wake."""
         work_ns = 0 if self.due else self.feeds.next_ns()
         return max(work_ns, self._tick_ns)
 
@@ -323,7 +323,7 @@ class Watches:
                 self._avoid_until_ns[poll.node] = now_ns + avoid_ns
                 self._fail(poll, f"node {poll.node} does not answer")
             elif poll.give_up_ns:
-                self._sweep(poll)
+                self._begin_pass(poll)
             else:
                 self.due[poll] = None
                 has_silent = True
@@ -336,7 +336,7 @@ class Watches:
             due, self.due = self.due, {}
             for poll in due:
                 if poll.clients and not poll.give_up_ns:
-                    self._sweep(poll)
+                    self._begin_pass(poll)
 
     def _delay_tick(self, delay_ns: int) -> None:
         now_ns = self._node.now_ns
@@ -351,7 +351,7 @@ class Watches:
 
     def _reply(self, poll: _Poll, answer: KeyChanges | BusKVError) -> None:
         """Send the same reply to all clients of the poll. It is encoded once per codec."""
-        clients, poll.clients, poll.legs = poll.clients, [], []
+        clients, poll.clients, poll.sources = poll.clients, [], []
         self._clients -= len(clients)
         self.timers.stop(poll.id)
         if self._polls.get(poll.request) is poll:
@@ -403,7 +403,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
     return cursor
 
 
-def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Cursor, list[_Leg]]:
+def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Cursor, list[_Source]]:
     """Divide the cursor among the groups. Ranges without a shard move to BEGINNING. Raises BusKVError."""
     keyspace = map.keyspaces.get(request.keyspace)
     if keyspace is None or keyspace.is_deleted:
@@ -434,7 +434,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     cursor = cursor.replaced(gaps) if gaps else cursor
     if is_deleted:
         raise _too_old(RECREATED, cursor)
-    return cursor, [_Leg(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
+    return cursor, [_Source(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
 
 
 def _is_answer_to(read: Read, subranges: list[Subrange]) -> bool:

@@ -95,7 +95,7 @@ class Sent:
 
 
 @dataclass(slots=True)
-class Sweep:
+class RangeRequest:
     """A scan or a delete_prefix. Once complete, it counts as a get of every key in its range."""
 
     fields: dict[str, Any]
@@ -404,7 +404,7 @@ class Workload:
             "limit": self._random.choice([3, 100]),
             "reverse": is_ordered and self._random.random() < 0.4,
         }
-        self._send("scan", fields, Sweep(fields, self._gets(keyspace, start, end)))
+        self._send("scan", fields, RangeRequest(fields, self._gets(keyspace, start, end)))
 
     def _delete_prefix(self, keyspace: str) -> None:
         prefix = self._random.choice([b"k", self._random.choice(KEYS)])
@@ -413,38 +413,38 @@ class Workload:
         operations = [{"op": "delete_prefix", "prefix": prefix}]
         fields = {"keyspace": keyspace, "ops": operations, "request_id": self._request_id([call])}
         self._duplicate_later([call], "batch", fields)
-        self._send("batch", fields, Sweep(fields, self._gets(keyspace, prefix, prefix + b"~"), call))
+        self._send("batch", fields, RangeRequest(fields, self._gets(keyspace, prefix, prefix + b"~"), call))
 
     def _gets(self, keyspace: str, start: bytes, end: bytes) -> list[Call]:
         keys = [key for key in KEYS if start <= key < end]
         return [Call(self._name, Kind.GET, key, self._world.now_ns, keyspace=keyspace) for key in keys]
 
-    def _sweep_done(self, sweep: Sweep, outcome: Any) -> None:
-        self._world.note(self._name, f"{sweep.fields} = {outcome!r}")
-        if isinstance(outcome, dict) and sweep.delete_prefix is not None:
+    def _scan_done(self, scan: RangeRequest, outcome: Any) -> None:
+        self._world.note(self._name, f"{scan.fields} = {outcome!r}")
+        if isinstance(outcome, dict) and scan.delete_prefix is not None:
             (result,) = outcome["results"]
-            sweep.delete_prefix.deleted = result.get("deleted")
+            scan.delete_prefix.deleted = result.get("deleted")
             if result.get("more") is False:
-                self._record_sweep(sweep)
+                self._record_scan(scan)
         elif isinstance(outcome, dict):
-            sweep.items += outcome["items"]
+            scan.items += outcome["items"]
             if outcome["cursor"] is not None:
-                return self._send("scan", {**sweep.fields, "cursor": outcome["cursor"]}, sweep)
-            self._record_sweep(sweep)
+                return self._send("scan", {**scan.fields, "cursor": outcome["cursor"]}, scan)
+            self._record_scan(scan)
         self.open -= 1
         return self._think()
 
-    def _record_sweep(self, sweep: Sweep) -> None:
-        fields, found = sweep.fields, {item["key"]: item for item in sweep.items}
+    def _record_scan(self, scan: RangeRequest) -> None:
+        fields, found = scan.fields, {item["key"]: item for item in scan.items}
         expected = [key for key in found if fields["start"] <= key < fields["end"]]
         token_of = partial(self._cluster.token_of, keyspace=fields["keyspace"])
         expected.sort(key=token_of, reverse=fields.get("reverse", False))
-        if [item["key"] for item in sweep.items] != expected:
-            raise Violation(f"scan: {fields} returned {sweep.items}")
-        for call in sweep.gets:
+        if [item["key"] for item in scan.items] != expected:
+            raise Violation(f"scan: {fields} returned {scan.items}")
+        for call in scan.gets:
             call.is_left_out = call.key not in found
             self._record(call, {"found": call.key in found, **found.get(call.key, {})})
-        self._history += sweep.gets
+        self._history += scan.gets
 
     def _done(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
         for handle, outcome in zip(handles, outcomes, strict=True):
@@ -454,8 +454,8 @@ class Workload:
             elif isinstance(handle, Sent):
                 self._cluster.repeats.end(self._process, handle.verb, handle.fields, outcome)
                 self._done([handle.handle], [outcome])
-            elif isinstance(handle, Sweep):
-                self._sweep_done(handle, outcome)
+            elif isinstance(handle, RangeRequest):
+                self._scan_done(handle, outcome)
             elif isinstance(handle, ReceiptQuery):
                 handle.call.receipt_state = outcome["state"] if isinstance(outcome, dict) else ""
                 if handle.call.version and handle.call.receipt_state in ("quorum", "all"):
