@@ -19,7 +19,7 @@ Progress = Mapping[tuple[str, str], float | None]
 """(group, node) -> `fraction_copied` of that replica."""
 
 SHARDS_PHASES = ("waiting", "handing over", "copying", "arriving")
-"""The phases of a move of shards. The last two occur only in a carrier."""
+"""The phases of a move of shards. The last two occur only in a transit group."""
 
 
 def operations_in(map: PublicMap, progress: Progress) -> Iterator[ClusterOperation]:
@@ -51,10 +51,10 @@ def _of_shards(map: PublicMap, progress: Progress) -> Iterator[ClusterOperation]
         yield operation_of("shards", f"{source}-{target}", phase, id, source, target, copied, shard=shard.id)
 
 
-def _carried(carrier: PublicGroup, source: PublicGroup | None, target: PublicGroup, progress: Progress) -> float:
+def _carried(transit: PublicGroup, source: PublicGroup | None, target: PublicGroup, progress: Progress) -> float:
     """Return the fraction of the data that has reached the target's new nodes."""
     new = [node for node in target.members if not source or node not in source.members]
-    fractions = [1 if node in carrier.members else progress.get((carrier.id, node)) or 0 for node in new]
+    fractions = [1 if node in transit.members else progress.get((transit.id, node)) or 0 for node in new]
     return round(sum(fractions) / len(fractions), 3) if fractions else 1.0
 
 

@@ -144,8 +144,8 @@ def with_record(group: Group, map: ShardMap) -> ShardMap:
 
 def busy_groups(map: ShardMap) -> set[str]:
     """Return the groups that take part in a move of shards."""
-    carriers = [id for id, group in map.groups.items() if group.carries]
-    return {*carriers, *map.moving, *[id for route in map.routes for id in route]}
+    transit_groups = [id for id, group in map.groups.items() if group.carries]
+    return {*transit_groups, *map.moving, *[id for route in map.routes for id in route]}
 
 
 # ---- planned changes of membership ----
@@ -204,7 +204,7 @@ def _around_holders(recipient: Group, progress: HandoffProgress, map: ShardMap, 
 
 
 def awaits_shards(group: Group, map: ShardMap) -> bool:
-    """Return whether an empty group waits for shards on its nodes. If it grew now, they would need a carrier."""
+    """Return whether an empty group waits for shards on its nodes. If it grew now, they would need a transit group."""
     donors = [map.groups[donor] for donor, to in map.routes if to == group.id]
     return not map.shards_of(group.id) and any({*g.members} == {*group.members} for g in donors)
 
@@ -478,7 +478,7 @@ def unused_ids(map: ShardMap) -> Iterator[str]:
 
 
 def by_factor(map: ShardMap) -> dict[int, list[Group]]:
-    """Return the non-empty groups of each replication factor, oldest first, without carriers."""
+    """Return the non-empty groups of each replication factor, oldest first, without transit groups."""
     groups: dict[int, list[Group]] = {}
     for group in sorted(map.groups.values(), key=lambda group: (group.created, group.id)):
         if map.shards_of(group.id) and not group.carries:

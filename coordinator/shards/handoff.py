@@ -1,8 +1,8 @@
 """Moves shards between groups (DESIGN.md, "Moves between groups"). The sections follow the order of events.
 
 Shards with the same group and target share a *route* and move together. A handoff copies nothing, so the recipient
-must be on the donor's nodes. Shards reach other nodes in a *carrier*: a temporary group that starts with the donor's
-members and whose replicas then move to the target's nodes.
+must be on the donor's nodes. Shards reach other nodes in a *transit group*: a temporary group that starts with the
+donor's members and whose replicas then move to the target's nodes.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def without_targets(id: str, map: ShardMap) -> ShardMap:
     shards = [map.shards[id]] if id in map.shards else map.shards_of(id)
     group = map.groups.get(shards[0].group if shards else id)
     map = with_shards([shard for shard in shards if shard.to], map, to="")
-    # Other shards may still need the carrier to move.
+    # Other shards may still need the transit group to move.
     if group is None or group.carries or not group.move:
         return map
     return with_record(replace(group, move=None), map)
@@ -120,8 +120,8 @@ def with_shard_moves(map: ShardMap, view: ClusterView, nonce: Callable[[], str])
     # Reserve both groups while the recipient opens an epoch. Otherwise routes could outbid each other's epochs forever.
     kept: set[str] = set()
     for donor, target in map.routes:
-        carriers = (group for group in map.groups.values() if group.carries == (donor, target))
-        recipient = next(carriers, map.groups.get(target))
+        transit_groups = (group for group in map.groups.values() if group.carries == (donor, target))
+        recipient = next(transit_groups, map.groups.get(target))
         if recipient is not None and not kept & {donor, recipient.id}:
             map = _advance_route(map.groups[donor], recipient, target, map, view, nonce)
             if map.groups[recipient.id].state is not GroupState.ACTIVE:
@@ -133,7 +133,7 @@ def obstacle(donor: str, target: str, map: ShardMap, view: ClusterView) -> str:
     """Return why shards cannot move from the donor to the target, or "" if they can."""
     group = map.groups.get(target)
     if group is None or group.carries:
-        return f"group {target} is gone or is a temporary carrier"
+        return f"group {target} is gone or is a temporary group"
     if roles.is_stopped(group, view):
         return f"group {target} has stopped"
     lacking = [m.node for m in group.members if m not in map.groups[donor].members]
@@ -164,11 +164,11 @@ def _is_steady(group: Group, map: ShardMap, view: ClusterView) -> bool:
     return len(staying) == group.factor or not has_spare or roles.awaits_shards(group, map)
 
 
-def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool:
-    """Return whether a carrier is still needed. If not, it becomes an ordinary group, removed when empty (H9)."""
-    if carrier.id in map.moving or (carrier.id, route[1]) in map.routes:
+def _has_to_carry(transit: Group, route: tuple[str, str], map: ShardMap) -> bool:
+    """Return whether a transit group is still needed. If not, it becomes an ordinary group, removed when empty (H9)."""
+    if transit.id in map.moving or (transit.id, route[1]) in map.routes:
         return True
-    return route in map.routes and can_hand_off(map.groups[route[0]], carrier)
+    return route in map.routes and can_hand_off(map.groups[route[0]], transit)
 
 
 def _advance_route(
@@ -184,9 +184,9 @@ def _advance_route(
         same = Roles(recipient.members, recipient.primary)
         return with_record(roles.reconfigured(recipient, same, roles.next_epoch(map, view), nonce()), map)
     if recipient.carries:
-        return map  # the carrier has left with other shards; wait for the next one
+        return map  # the transit group has left with other shards; wait for the next one
     if donor.carries and donor.carries[1] == target:
-        return _advance_carrier(donor, recipient, map)
+        return _advance_transit(donor, recipient, map)
     ids = (f"t{number}" for number in count(roles.next_epoch(map, view)))
     id = next(id for id in ids if id not in map.groups and id not in map.shards)
     # Prefer a primary that is also in the target, to save a change of primary.
@@ -210,16 +210,16 @@ def _begin_handoff(shards: list[Shard], recipient: Group, map: ShardMap) -> Shar
     )
 
 
-def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
-    """Move one replica to a node of the target. If all are there already, grow the carrier."""
-    lacking = [m.node for m in target.members if m not in carrier.members]
-    extra = [m.node for m in carrier.members if m not in target.members]
+def _advance_transit(transit: Group, target: Group, map: ShardMap) -> ShardMap:
+    """Move one replica to a node of the target. If all are there already, grow the transit group."""
+    lacking = [m.node for m in target.members if m not in transit.members]
+    extra = [m.node for m in transit.members if m not in target.members]
     if not extra:
-        return with_record(replace(carrier, factor=len(target.members)), map)
+        return with_record(replace(transit, factor=len(target.members)), map)
     if sum(group.move is not None for group in map.groups.values()) >= roles.MOVES_MAX:
         return map
-    source = min(extra, key=lambda node: node == carrier.primary)
-    return with_record(replace(carrier, move=(source, lacking[0])), map)
+    source = min(extra, key=lambda node: node == transit.primary)
+    return with_record(replace(transit, move=(source, lacking[0])), map)
 
 
 # ---- order the loss and the gain (H2, H4, H5) ----

@@ -262,7 +262,7 @@ def test_a_recovered_donor_that_has_missed_the_loss_takes_no_writes_of_the_shard
 def kill_at(name: str, factor: int, step: int) -> bool:
     """Kill a process after a step of a move. Return whether the move has that many steps.
 
-    A step is a change of a log or of the map. In a move without a carrier, every message is a step too.
+    A step is a change of a log or of the map. In a move without a transit group, every message is a step too.
     """
     stage = Move(replication_factor=factor, heartbeat_good_min=1)
     cluster, victim, steps = stage.cluster, stage.cluster.peers[name], [0]
@@ -302,7 +302,7 @@ def kill_at(name: str, factor: int, step: int) -> bool:
     ("victim", "factor"), [("n1", 3), ("n2", 3), ("n3", 3), ("c1", 3), ("n1", 1), ("n2", 1), ("c1", 1)]
 )
 def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
-    """With one replica each the groups are on different nodes, so the shard travels in a carrier."""
+    """With one replica each the groups are on different nodes, so the shard travels in a transit group."""
     step = 1
     while kill_at(victim, factor, step):
         step += 1

@@ -77,7 +77,7 @@ def groups_at_risk(map: PublicMap) -> list[Finding]:
     for group in map.groups:
         members, needed = [running[id] for id in group.members if id in running], _members_needed(group, map)
         if group.carries or len(members) < needed:
-            continue  # a carrier ends with its move, and the check `service` reports a group that has stopped
+            continue  # a transit group ends with its move, and the check `service` reports a group that has stopped
         for zone in zones:
             if len(members) - members.count(zone) < needed:
                 stopped.setdefault(_remedy(group, map), {}).setdefault(zone, []).append(group.id)

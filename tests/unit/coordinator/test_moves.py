@@ -224,7 +224,7 @@ def test_a_drain_waits_for_the_gain() -> None:
 
 
 @pytest.mark.parametrize("nodes", ["n1 n2 n4", "n4 n5 n6"])
-def test_a_shard_moves_to_other_nodes_in_a_carrier(nodes: str) -> None:
+def test_a_shard_moves_to_other_nodes_in_a_transit(nodes: str) -> None:
     cluster = beside(nodes)
     before = {id: group.members for id, group in cluster.map.groups.items()}
     cluster.ask("move", shard="s2", group="g2")
