@@ -182,12 +182,12 @@ def _origins(new: Part, old: Part, path: list[Step]) -> dict[Step, Part]:
     at = -1
     for i, gone in old.parts.items():
         at = indexes.get(gone, at + 1)  # an item that is gone would follow its predecessor
-        if i not in removed or not (heir := added.get(at) or copies.get(i)):
+        if i not in removed or not (candidate := added.get(at) or copies.get(i)):
             continue
-        is_namesake = _first_field(heir) == _first_field(gone)
-        if is_namesake and at in added and len(added) == len(removed):
+        has_same_name = _first_field(candidate) == _first_field(gone)
+        if has_same_name and at in added and len(added) == len(removed):
             origins[at] = gone
-        elif (is_namesake or at in added or i not in equal) and _is_similar(heir, gone) and _has_unknown(gone):
+        elif (has_same_name or at in added or i not in equal) and _is_similar(candidate, gone) and _has_unknown(gone):
             advice = "change it in place, or remove it in an update of its own"
             raise DataLoss([*path, i], f"it has fields that this type lacks, and a similar item replaces it: {advice}")
     return origins

@@ -179,7 +179,9 @@ class Operations:
     def on_change(self, old: ShardMap, new: ShardMap, now_ns: int, sent_ns: int) -> Iterator[OperationRecord]:
         """Yield the splits and merges in a compare-and-set of this coordinator. They take no other step."""
         done: list[tuple[OperationKind, str, str]]
-        done = [("merge", id, heir) for id, heir in new.merged.items() if id in old.shards and id not in new.shards]
+        done = [
+            ("merge", id, survivor) for id, survivor in new.merged.items() if id in old.shards and id not in new.shards
+        ]
         for id, shard in changed_records(old.shards, new.shards).items():
             whole = old.shard_at(shard.keyspace, shard.start) if id not in old.shards else None
             if whole is not None and shard.state is ShardState.OK:
@@ -412,8 +414,8 @@ def _changes(old: ShardMap, new: ShardMap) -> list[str]:
     if now and not (before and (before.wanted, before.reason) == (now.wanted, now.reason)):
         changes.append(f"{now.wanted} nodes are wanted: {now.reason}")
     for id in () if old.shards is new.shards else sorted(old.shards.keys() - new.shards.keys()):
-        heir = new.merged.get(id)
-        changes.append(f"shard {id} is {f'merged into {heir}' if heir else 'deleted'}")
+        survivor = new.merged.get(id)
+        changes.append(f"shard {id} is {f'merged into {survivor}' if survivor else 'deleted'}")
     for name in sorted(old.rename_targets - new.rename_targets):
         changes.append(f"keyspace {name} is restored")
     for id, group in new.groups.items():

@@ -593,8 +593,8 @@ def _split_at(whole: Shard, at: bytes, map: ShardMap) -> Result | None:
 
 def _merged(left: str, right: str, map: ShardMap) -> Result | None:
     """Return the merged shard once the merge is in the map. Raises ShardUnknown."""
-    if heir := map.shards.get(map.merged.get(right, "")):
-        return {"shard": unshaped(map.public_shards([heir])[0])}
+    if survivor := map.shards.get(map.merged.get(right, "")):
+        return {"shard": unshaped(map.public_shards([survivor])[0])}
     for id in (left, right):
         if id not in map.shards:
             raise ShardUnknown(f"there is no shard {id!r} any more; see `bus-kv shards list`")

@@ -148,8 +148,8 @@ class AutoBalancer:
                 self._ask_for_middle(map.shards[step.shard], step.by_load, map)
         small = self._small(loads, map, settings)
         self._merges = [] if steps else small[:MERGES_MAX]  # a planner may need these bounds
-        heirs = [left.id for left, _ in self._merges]
-        view.work.delays.block("merge again", heirs, self._knobs.tidy_after_s)
+        survivors = [left.id for left, _ in self._merges]
+        view.work.delays.block("merge again", survivors, self._knobs.tidy_after_s)
         if self._splits or self._merges:
             view.requests.changes[_CHANGE] = self._changed
 

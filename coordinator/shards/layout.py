@@ -213,7 +213,7 @@ def _added(
     shards = {
         s.id: Shard(s.id, s.keyspace, s.start, s.end, group, ShardState.NEW, map.map_version + 1) for s, group in new
     }
-    merged = {id: heir for id, heir in map.merged.items() if id not in shards}
+    merged = {id: survivor for id, survivor in map.merged.items() if id not in shards}
     return replace(map, shards={**map.shards, **shards}, merged=merged)
 
 
@@ -232,14 +232,14 @@ def with_split(id: str, at: bytes, map: ShardMap) -> ShardMap:
 
 def with_merge(left: str, right: str, map: ShardMap) -> ShardMap:
     """Give the keys of the right shard to the left one. Raises PreconditionFailed."""
-    heir, gone = map.shards.get(left), map.shards.get(right)
-    if heir is None or gone is None:
+    survivor, gone = map.shards.get(left), map.shards.get(right)
+    if survivor is None or gone is None:
         return map
-    if (heir.keyspace, heir.end) != (gone.keyspace, gone.start):
+    if (survivor.keyspace, survivor.end) != (gone.keyspace, gone.start):
         raise PreconditionFailed(f"shard {right} does not begin where {left} ends; see `bus-kv shards list`")
-    if heir.group != gone.group or (heir.state, gone.state) != (ShardState.OK, ShardState.OK):
+    if survivor.group != gone.group or (survivor.state, gone.state) != (ShardState.OK, ShardState.OK):
         return map
-    shards = {**map.shards, left: replace(heir, end=gone.end)}
+    shards = {**map.shards, left: replace(survivor, end=gone.end)}
     del shards[right]
     merged = [(id, left if to == right else to) for id, to in map.merged.items() if id != right]
     return replace(map, shards=shards, merged=dict([*merged, (right, left)][-MERGED_MAX:]))

@@ -175,7 +175,7 @@ def without_records(gone: Collection[Shard], map: ShardMap, view: ClusterView) -
         was.append(DeletedRange(s.keyspace, known.number, known.policy, s.start, s.end, s.group, until_ms))
     ids = {shard.id for shard in gone}
     shards = {id: shard for id, shard in map.shards.items() if id not in ids}
-    merged = {id: heir for id, heir in map.merged.items() if heir not in ids}
+    merged = {id: survivor for id, survivor in map.merged.items() if survivor not in ids}
     return replace(map, shards=shards, merged=merged, was=_joined(was))
 
 

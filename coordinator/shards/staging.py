@@ -127,7 +127,7 @@ def _advanced(names: list[str], map: ShardMap, view: ClusterView) -> ShardMap:
         map,
         keyspaces=keyspaces,
         shards=shards,
-        merged={id: heir for id, heir in map.merged.items() if heir not in gone},
+        merged={id: survivor for id, survivor in map.merged.items() if survivor not in gone},
         was=tuple([was for was in map.was if was.keyspace not in unused]),
     )
 

@@ -178,7 +178,7 @@ class DedupWindow:
         self._knobs = knobs
         self._clients = OrderedDict[str, _Client]()
         """Clients in the order of their last write."""
-        self._stranger = _Client()
+        self._unlisted = _Client()
         """Stands for all other clients. It is UNLISTED while some of them may have written within the window, which
         was at its `time_ms` or before."""
         self._by_age: deque[tuple[str | Sequence[str], Run, int]] = deque()
@@ -199,23 +199,23 @@ class DedupWindow:
             self._unlist(time_ms)
 
     def _register(self, id: str) -> _Client:
-        client = self._clients[id] = _Client(on_disk=self._stranger.on_disk)
+        client = self._clients[id] = _Client(on_disk=self._unlisted.on_disk)
         return client
 
     def _unlist(self, time_ms: int) -> None:
-        self._stranger.on_disk, self._stranger.time_ms = UNLISTED, max(self._stranger.time_ms, time_ms)
+        self._unlisted.on_disk, self._unlisted.time_ms = UNLISTED, max(self._unlisted.time_ms, time_ms)
 
     # ---- before a batch is evaluated ----
 
     def cold(self, batch: Batch) -> list[int]:
         """Return the operations that may repeat one whose run is only on disk."""
-        known, stranger = self._clients.get, self._stranger
-        if not batch.clients and (not batch.client or batch.numbers[0] > known(batch.client, stranger).on_disk):
+        known, unlisted = self._clients.get, self._unlisted
+        if not batch.clients and (not batch.client or batch.numbers[0] > known(batch.client, unlisted).on_disk):
             return []
         return [
             i
             for i, (id, number, index) in enumerate(_identities(batch))
-            if number <= (client := known(id, stranger)).on_disk and not client.find(number, index)
+            if number <= (client := known(id, unlisted)).on_disk and not client.find(number, index)
         ]
 
     def unlisted(self, batch: Batch) -> list[str]:
@@ -225,21 +225,21 @@ class DedupWindow:
 
     def seen(self, batch: Batch, disk: DiskRuns | None) -> dict[int, FirstResult | None]:
         """Return the first result of each repeated operation, by index. None marks a forgotten result."""
-        known, stranger = self._clients.get, self._stranger
+        known, unlisted = self._clients.get, self._unlisted
         if not batch.clients:
-            client = known(batch.client, stranger)
+            client = known(batch.client, unlisted)
             if not batch.client or client.newest < batch.numbers[0] > client.on_disk:
                 return {}
         seen: dict[int, FirstResult | None] = {}
         for i, (id, number, index) in enumerate(_identities(batch)):
-            client = known(id, stranger)
+            client = known(id, unlisted)
             if client.newest < number > client.on_disk:
                 continue
             stored = disk.clients[id] if disk else None
             found = client.find(number, index) or (stored.find(number, index) if stored else None)
             if found or (stored and number <= stored.floor):
                 seen[i] = found
-            if stored and stored.highest is not None and client.on_disk == UNLISTED and client is not stranger:
+            if stored and stored.highest is not None and client.on_disk == UNLISTED and client is not unlisted:
                 client.on_disk = stored.highest
         return seen
 
@@ -306,8 +306,8 @@ class DedupWindow:
         Beyond LISTED_CLIENTS_MAX other clients leave memory too. Then only the disk can tell that a client is new.
         """
         before_ms = time_ms - self._knobs.dedup_window_ms
-        if self._stranger.time_ms < before_ms:
-            self._stranger.on_disk = -1
+        if self._unlisted.time_ms < before_ms:
+            self._unlisted.on_disk = -1
         while len(self._clients) > self._knobs.dedup_clients_max:
             id, client = next(iter(self._clients.items()))
             if client.growing or client.singles:

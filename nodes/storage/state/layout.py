@@ -4,7 +4,7 @@ An *owner* is a group or a detached range. A *tablespace* is a kv table with the
 tablespace a token has one owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one
 node lag independently, so two owners may have the same token in different tablespaces.
 
-Requests belong to no key. They are stored under the number of the owner that wrote them, and its heirs refer to
+Requests belong to no key. They are stored under the number of the owner that wrote them, and its successors refer to
 them. A client's *floor* is its highest request number that retention has deleted.
 """
 
@@ -158,13 +158,13 @@ class Layout:
 
     def given(self, name: str, ranges: Ranges, detached: str, last: Position) -> Layout:
         layout, tablespaces = self.cleared(detached)._cut(name, ranges)
-        heir = _heir(layout.owners[detached], self.owners[name], tablespaces, last)
-        return layout.with_owner(detached, heir)
+        successor = _successor(layout.owners[detached], self.owners[name], tablespaces, last)
+        return layout.with_owner(detached, successor)
 
     def taken(self, name: str, detached: str, last: Position) -> Layout:
         recipient, given = self.owners[name], self.owners[detached]
         assert not recipient.ranges & given.ranges, "H5: a log gains only what it does not have"
-        return self._without(detached).with_owner(name, _heir(recipient, given, given.tablespaces, last))
+        return self._without(detached).with_owner(name, _successor(recipient, given, given.tablespaces, last))
 
     def purged(self, tablespace: int, ranges: Ranges) -> Layout:
         """Mark dead tokens as free. Remove the tablespace if it has no owners."""
@@ -199,7 +199,7 @@ def decode_layout(encoded: bytes) -> Layout:
     return Layout(owners, typed(dead), last_number)
 
 
-def _heir(owner: Owner, other: Owner, tablespaces: Mapping[int, Ranges], last: Position) -> Owner:
+def _successor(owner: Owner, other: Owner, tablespaces: Mapping[int, Ranges], last: Position) -> Owner:
     """Return `owner` with these tokens added, and with all requests that `other` knows at `last`."""
     sources = dict(owner.sources)
     for number, position in {**other.sources, other.number: last}.items():

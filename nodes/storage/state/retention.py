@@ -189,12 +189,12 @@ def _shorten(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckD
 
 
 def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:
-    """Copy inherited floors in one statement, so that no heir gets floors that its donor inherited later."""
+    """Copy inherited floors in one statement, so that no successor gets floors that its donor inherited later."""
     pairs = [(owner.number, n) for owner in layout.owners.values() for n in owner.floors]
     if pairs:
         floors = (
-            "SELECT heir, client, max(floor), max(time_ms) FROM state.clients "
-            f"JOIN (VALUES {', '.join(map(str, pairs))}) AS heirs(heir, owner) USING (owner) GROUP BY ALL"
+            "SELECT successor, client, max(floor), max(time_ms) FROM state.clients "
+            f"JOIN (VALUES {', '.join(map(str, pairs))}) AS successors(successor, owner) USING (owner) GROUP BY ALL"
         )
         db.execute(_RAISE_FLOORS.format(floors))
     owners = {name: replace(owner, floors=()) for name, owner in layout.owners.items()}
@@ -202,11 +202,11 @@ def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:
 
 
 def _delete_duplicates(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
-    """Delete a former owner's requests that all its heirs also have elsewhere. Snapshots create such duplicates."""
+    """Delete a former owner's requests that all its successors also have elsewhere. Snapshots create such duplicates."""
     is_same = " AND ".join([f"other.{column} = requests.{column}" for column in REQUEST_KEY])
     elsewhere = [
-        f"EXISTS (FROM state.requests AS other WHERE {is_same} AND owner <> {number} AND {heir.own_requests})"
-        for heir in file.scopes.values()
-        if number in heir.sources
+        f"EXISTS (FROM state.requests AS other WHERE {is_same} AND owner <> {number} AND {successor.own_requests})"
+        for successor in file.scopes.values()
+        if number in successor.sources
     ]
     db.execute(f"DELETE FROM state.requests WHERE owner = {number} AND {' AND '.join(elsewhere)}")

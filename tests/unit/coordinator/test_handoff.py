@@ -215,7 +215,7 @@ def test_a_stopped_group_that_returns_loses_its_deleted_ranges() -> None:
 # ---- split and merge ----
 
 
-def test_split_and_merge_need_no_log_and_receipts_find_the_heir() -> None:
+def test_split_and_merge_need_no_log_and_receipts_find_the_survivor() -> None:
     cluster = Cluster(LEFT, RIGHT)
     new = cluster.do("split", shard="s2", at="x")["new"]["id"]
     cluster.do("merge", left="s2", right=new)
