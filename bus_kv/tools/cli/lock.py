@@ -37,7 +37,7 @@ _now_s = partial(time.clock_gettime, UPTIME_CLOCK)
 
 
 @dataclass(frozen=True, slots=True)
-class Front:
+class Launcher:
     """The process that the caller has started, as the holder sees it."""
 
     signals: int
@@ -83,14 +83,14 @@ def lock(
     """
     ttl_ms = TTL_MS_DEFAULT if ttl is None else ttl
     timeout_s = 0 if no_wait else None if timeout is None else timeout / 1000
-    front = _fork_holder(call)  # before the event loop exists, which would not survive a fork
+    launcher = _fork_holder(call)  # before the event loop exists, which would not survive a fork
 
     async def hold(db: Client) -> int:
         held = db.lock(name, ttl_ms=ttl_ms, timeout_s=timeout_s, keyspace=keyspace)
         await held.acquire()
         try:
-            asyncio.get_running_loop().remove_reader(front.signals)
-            return await _supervise(command, held, front, GRACE_SHARE * ttl_ms / 1000)
+            asyncio.get_running_loop().remove_reader(launcher.signals)
+            return await _supervise(command, held, launcher, GRACE_SHARE * ttl_ms / 1000)
         finally:
             await held.release()
 
@@ -102,14 +102,14 @@ def lock(
         loop, holding = asyncio.get_running_loop(), asyncio.create_task(call.with_client(hold))
 
         def leave_queue() -> None:
-            loop.remove_reader(front.signals)
+            loop.remove_reader(launcher.signals)
             holding.cancel()
 
-        loop.add_reader(front.signals, leave_queue)
+        loop.add_reader(launcher.signals, leave_queue)
         try:
             return await holding
         except asyncio.CancelledError:
-            number = int.from_bytes(os.read(front.signals, 1))
+            number = int.from_bytes(os.read(launcher.signals, 1))
             raise CommandFailed("INTERRUPTED", "the command did not finish", 128 + number) from None
         except LockTimeout as error:
             if not busy_status:
@@ -121,8 +121,8 @@ def lock(
     return run_holder()
 
 
-def _fork_holder(call: Call) -> Front:
-    """Return in a new process, the holder. This one becomes the front: it reports signals, and raises typer.Exit."""
+def _fork_holder(call: Call) -> Launcher:
+    """Return in a new process, the holder. This one becomes the launcher: it reports signals, and raises typer.Exit."""
     restore_locale()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, exit statuses are lost
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)  # the holder never unblocks them
@@ -133,7 +133,7 @@ def _fork_holder(call: Call) -> Front:
     if not (holder := os.fork()):
         os.close(to_holder)
         os.close(from_holder)
-        return Front(signals, status, inheritance)
+        return Launcher(signals, status, inheritance)
 
     os.close(status)
     os.set_blocking(to_holder, False)
@@ -162,7 +162,7 @@ def _inherited_descriptors() -> list[int]:
     return found
 
 
-async def _supervise(command: list[str], held: Lock, front: Front, grace_s: float) -> int:
+async def _supervise(command: list[str], held: Lock, launcher: Launcher, grace_s: float) -> int:
     """Run the command until all its processes are gone, and return its status. Raises LockLost or CommandFailed."""
     ours, theirs = socket.socketpair()
     tree, told = ProcessTree(), dict[str, int]()
@@ -172,16 +172,16 @@ async def _supervise(command: list[str], held: Lock, front: Front, grace_s: floa
             for name, value in map(str.split, lines):
                 told[name] = int(value)
                 if name == "left":
-                    front.inheritance.give_up()
+                    launcher.inheritance.give_up()
                     with suppress(BrokenPipeError):
-                        os.write(front.status, bytes([told[name]]))
+                        os.write(launcher.status, bytes([told[name]]))
 
     held.check()
-    options = GuardOptions(UPTIME_CLOCK, grace_s, theirs.fileno(), front.signals, front.status)
+    options = GuardOptions(UPTIME_CLOCK, grace_s, theirs.fileno(), launcher.signals, launcher.status)
     guard = subprocess.Popen(  # noqa: ASYNC220  # it takes a millisecond
-        [sys.executable, "-I", "-S", lock_guard.__file__, json.dumps([options, front.inheritance]), *command],
+        [sys.executable, "-I", "-S", lock_guard.__file__, json.dumps([options, launcher.inheritance]), *command],
         env={**os.environ, "BUS_KV_LOCK_TOKEN": str(held.token)},
-        pass_fds=[options.holder, options.signals, options.front, *front.inheritance.descriptors],
+        pass_fds=[options.holder, options.signals, options.launcher, *launcher.inheritance.descriptors],
     )
     theirs.close()
     os.setsid()  # no signal for the caller's group may reach both the guard and the holder

@@ -27,7 +27,7 @@ _PAUSE_S = 0.02
 _SLEEP_S_MAX = 0.5
 """A sleep does not count the time for which the machine is suspended."""
 _SAME_SIGNAL_S = 1.0
-"""If the guard and the front get a signal within this time, it was sent to their process group."""
+"""If the guard and the launcher get a signal within this time, it was sent to their process group."""
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -50,9 +50,9 @@ class GuardOptions(NamedTuple):
     holder: int
     """The socket to the holder."""
     signals: int
-    """A pipe with a byte for each signal that the front gets. It closes when the front exits."""
-    front: int
-    """A pipe for whose end the front waits."""
+    """A pipe with a byte for each signal that the launcher gets. It closes when the launcher exits."""
+    launcher: int
+    """A pipe for whose end the launcher waits."""
 
 
 class ProcessTree:
@@ -166,7 +166,7 @@ class CommandGuard:
 
     def _execute(self, command: list[str], inheritance: Inheritance) -> NoReturn:
         self._tell("pid", os.getpid())
-        for descriptor in (self._options.holder, self._options.signals, self._options.front):
+        for descriptor in (self._options.holder, self._options.signals, self._options.launcher):
             os.set_inheritable(descriptor, False)
         restore_locale()
         for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # Python changes these when it starts
@@ -201,7 +201,7 @@ class CommandGuard:
                 continue
             if not (left := tree.members()):
                 return True
-            # Whoever has sent SIGTERM may kill everything once the front has exited, so it waits for the cleanup.
+            # Whoever has sent SIGTERM may kill everything once the launcher has exited, so it waits for the cleanup.
             if signals in sources and not self._is_terminated:
                 sources.remove(signals)
                 self._tell("left", tree.status)
@@ -217,7 +217,7 @@ class CommandGuard:
         return bool(data)
 
     def _forward_signals(self) -> bool:
-        """Pass on the signals that only the front has got. Return False if it is gone."""
+        """Pass on the signals that only the launcher has got. Return False if it is gone."""
         time.sleep(_PAUSE_S)  # `timeout` signals its child first, and then the group
         numbers = os.read(self._options.signals, 1 << 16)
         group = os.getpgid(self._tree.command)

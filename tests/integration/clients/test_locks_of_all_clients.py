@@ -240,8 +240,8 @@ RARE_FAULTS = ["stopped", "holder killed", "guard killed", "guard stopped"]
 async def test_no_process_of_the_command_outlives_the_lock(cluster: Cluster, db: Client, key: str, fault: str) -> None:
     script = """timeout 600 sh -c 'trap "" TERM; sleep 600 & echo $!; wait' & wait"""  # timeout starts a process group
     async with job(cluster, key, script, ttl=f"{SHORT_MS}ms") as (process, grandchild):
-        front, guard = process.pid, child_of(holder := child_of(process.pid))
-        victims = {"broken": [], "killed": [front], "stopped": [front, holder], "holder killed": [holder]}
+        launcher, guard = process.pid, child_of(holder := child_of(process.pid))
+        victims = {"broken": [], "killed": [launcher], "stopped": [launcher, holder], "holder killed": [holder]}
         for pid in victims.get(fault, [guard]):
             os.kill(pid, signal.SIGKILL if "killed" in fault else signal.SIGSTOP)
         if fault in ("broken", "guard stopped"):
