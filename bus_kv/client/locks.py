@@ -21,9 +21,9 @@ from bus_kv.client.arguments import Text, as_bytes, as_condition, as_key, check_
 from bus_kv.client.queries import TimeLimit
 from bus_kv.client.results import Count, Entry, Receipt
 from bus_kv.client.watch import Watch
-from bus_kv.coordination.keeper import SESSION_BEAT, TTL_MS_MIN, Keeper
 from bus_kv.coordination.lock import PAUSE_MS, Contender, Grant, LockKeys
 from bus_kv.coordination.port import Write, batch_of
+from bus_kv.coordination.refresher import SESSION_INTERVAL, TTL_MS_MIN, Refresher
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
     BusKVError,
@@ -44,7 +44,7 @@ from bus_kv.runtime.clock import uptime_ns
 
 NAME_BYTES_MAX = 1000
 SESSION_KEYS_MAX = 1000
-"""A beat is one batch per group, and each put sends one."""
+"""A refresh round is one batch per group, and each put sends one."""
 RELEASE_S = 2.0
 """How long a caller waits for the deletion of its keys. The deletion goes on after that."""
 REPLY_S = 1.0
@@ -140,7 +140,7 @@ class EphemeralKeys:
     """Keys that are kept alive, and the `async with` block that is cancelled if they are lost. It is used once."""
 
     _LOST: ClassVar[type[LockLost | SessionLost]]
-    _keeper: Keeper
+    _refresher: Refresher
 
     def __init__(self, db: KeyClient, keyspace: str, ttl_ms: int, what: str) -> None:
         check_scope(keyspace, None)
@@ -175,7 +175,7 @@ class EphemeralKeys:
             raise RuntimeError(f"this object for {self._what} has been used: get a new one from the client")
         loop = asyncio.get_running_loop()
         # Any thread may notice the loss. And if the block cancelled itself, it might be hit only after its end.
-        self._keeper.on_lost = partial(loop.call_soon_threadsafe, self._on_lost)
+        self._refresher.on_lost = partial(loop.call_soon_threadsafe, self._on_lost)
         self._begun, self._owner = loop.create_future(), self._db.open_locks.spawn(self._own())
         self._db.open_locks.open.add(self)
         try:
@@ -209,7 +209,7 @@ class EphemeralKeys:
         """Delete the keys. If another task runs the block, cancel that, and let its end delete them."""
         if self._is_inherited:
             return
-        self._keeper.end("it was given up")
+        self._refresher.end("it was given up")
         if self._block in (None, asyncio.current_task()):
             self._block, self._is_given_up = None, True
             self._stop_owner()
@@ -225,7 +225,7 @@ class EphemeralKeys:
     def _why_ended(self) -> str:
         if self._is_inherited:
             return "it belongs to the process that this one was forked from"
-        return self._keeper.why_ended() or ("" if self._has_begun else "it has not begun")
+        return self._refresher.why_ended() or ("" if self._has_begun else "it has not begun")
 
     def check(self) -> None:
         """Raise LockLost, or SessionLost, unless it is still held. This reads the clock, and sends no request."""
@@ -265,7 +265,7 @@ class EphemeralKeys:
         """End, because the client closes. Return the task that will delete the keys, if any."""
         if self._block is asyncio.current_task():
             self._block = None  # the closing must go on; the block gets its error at its end
-        self._keeper.end("the client was closed")
+        self._refresher.end("the client was closed")
         self._refuse(ClientClosed(_CLOSED))
         if self._LOST is SessionLost:
             self._stop_owner()
@@ -297,7 +297,7 @@ class Lock(EphemeralKeys):
         self._timeout_ns = NEVER_NS if timeout_s is None else int(min(timeout_s * SECOND_NS, NEVER_NS))
         id = secrets.token_hex(16).encode()
         self._contender = Contender(self._port, name, id, ttl_ms, as_bytes(value, "a value"))
-        self._keeper = self._contender.holding
+        self._refresher = self._contender.holding
 
     @property
     def token(self) -> int:
@@ -312,7 +312,7 @@ class Lock(EphemeralKeys):
     @property
     def remaining_s(self) -> float:
         """The seconds for which the lock is held even if no further refresh succeeds; 0 unless it is held."""
-        return self._keeper.remaining_ns / SECOND_NS if self.is_held else 0.0
+        return self._refresher.remaining_ns / SECOND_NS if self.is_held else 0.0
 
     async def acquire(self) -> None:
         """Wait for the lock. Raises LockTimeout. After an error or a cancellation, nothing is held or queued."""
@@ -430,7 +430,7 @@ class KeySession(EphemeralKeys, Generic[Stored]):
     def __init__(self, db: KeyClient, ttl_ms: int, keyspace: str, encode: Callable[[Text, Stored], bytes]) -> None:
         super().__init__(db, keyspace, ttl_ms, "the session")
         self._ttl_ms, self._encode = ttl_ms, encode
-        self._keeper = Keeper(self._port, ttl_ms, SESSION_BEAT, phase=random.random())
+        self._refresher = Refresher(self._port, ttl_ms, SESSION_INTERVAL, phase=random.random())
         self._changing = asyncio.Lock()
 
     def _encoding(self, encode: Callable[[Text, Other], bytes]) -> KeySession[Other]:
@@ -477,9 +477,9 @@ class KeySession(EphemeralKeys, Generic[Stored]):
         async def change() -> Sequence[object]:
             try:
                 self.check()
-                if len(self._keeper.versions.keys() | values.keys()) > SESSION_KEYS_MAX:
+                if len(self._refresher.versions.keys() | values.keys()) > SESSION_KEYS_MAX:
                     raise MalformedRequest(f"a session has at most {SESSION_KEYS_MAX} keys: open another one")
-                return await (self._keeper.put(values, condition) if values else self._keeper.delete(deleted))
+                return await (self._refresher.put(values, condition) if values else self._refresher.delete(deleted))
             finally:
                 self._changing.release()
 
@@ -499,9 +499,9 @@ class KeySession(EphemeralKeys, Generic[Stored]):
         return [outcome for outcome in outcomes if isinstance(outcome, Receipt)]
 
     async def _delete(self) -> None:
-        self._keeper.end("it was closed")
+        self._refresher.end("it was closed")
         async with self._changing:
-            await self._keeper.delete([*self._keeper.versions])
+            await self._refresher.delete([*self._refresher.versions])
 
 
 def _checked_name(name: str) -> str:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from bus_kv.coordination.keeper import LOCK_BEAT, Keeper
 from bus_kv.coordination.port import Counted, Port, Write
+from bus_kv.coordination.refresher import LOCK_INTERVAL, Refresher
 from bus_kv.errors import BusKVError, Conflict, CursorTooOld, LockTimeout, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, TTL_MS_MAX
 from bus_kv.protocol import batch as b
@@ -79,11 +79,11 @@ class Contender:
         self._place_ttl_ms = min(ttl_ms, PLACE_TTL_MS_MAX)
         self.keys = LockKeys.of(name)
         self.token = 0
-        self.holding = Keeper(port, ttl_ms, LOCK_BEAT)
+        self.holding = Refresher(port, ttl_ms, LOCK_INTERVAL)
         """Has the holder key once `acquire` has returned."""
         self._version = (0, 0)
         self._place = b""
-        self._queued: Keeper | None = None
+        self._queued: Refresher | None = None
         """Keeps the place. None unless the place may exist."""
         self._has_claimed = False
         self.is_blocked = False
@@ -129,7 +129,7 @@ class Contender:
         if not self._place:
             ticket = number_of(await self._port.incr(COUNTER, TTL_MS_MAX))
             self._place = b"%b%020d-%b" % (self.keys.queue, ticket, self._id)
-        self._queued = queued = Keeper(self._port, self._place_ttl_ms, LOCK_BEAT)
+        self._queued = queued = Refresher(self._port, self._place_ttl_ms, LOCK_INTERVAL)
         (outcome,) = await queued.put({self._place: b""}, b.LEFT_OUT)
         if isinstance(outcome, BusKVError):
             queued.end("it was not written")

@@ -83,7 +83,7 @@ def follow_refreshes(extended: dict[bytes, int], logged: LoggedBatch) -> None:
         return
     if logged.outcomes.count(REFRESHED) == len(batch.keys) and len(ttls_ms := {*batch.ttls_ms.values()}) == 1:
         until_ms = expiry_ms(ttls_ms.pop(), logged.time_ms)
-        if max(map(extended.get, batch.keys, repeat(0))) <= until_ms:  # the beat of a session
+        if max(map(extended.get, batch.keys, repeat(0))) <= until_ms:  # the refresh round of a session
             extended.update(dict.fromkeys(batch.keys, until_ms))
             return
     for key, outcome, at_ms in zip(batch.keys, logged.outcomes, expiries_ms(batch, logged.time_ms), strict=True):

@@ -572,7 +572,7 @@ class PendingBatch(Retried, Generic[H]):
         return [(id, self.select(positions)) for (id, _), positions in pieces.items()]
 
     def _is_in_one_shard(self, map: ShardMap) -> bool:
-        """Return True only if one shard has all keys. Two look-ups then route the beat of a session."""
+        """Return True only if one shard has all keys. Two look-ups then route the refresh round of a session."""
         keys, known = self.batch.keys, map.keyspaces.get(self.keyspace)
         if len(keys) < 3 or self.batch.keyspaces or known is None or known.policy != "range":
             return False

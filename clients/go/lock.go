@@ -33,7 +33,7 @@ var (
 
 // Lock is a held lock. It keeps itself alive until Unlock, and is safe for concurrent use.
 type Lock struct {
-	keeper    *keeper
+	refresher    *refresher
 	token     uint64
 	contender *contender
 }
@@ -55,25 +55,25 @@ func (l *Lock) Token() uint64 { return l.token }
 
 // Context ends before the lock can expire, and at Unlock. Its cause matches ErrLockLost. It has the
 // values of the context that acquired the lock.
-func (l *Lock) Context() context.Context { return l.keeper.ctx }
+func (l *Lock) Context() context.Context { return l.refresher.ctx }
 
 // Err is nil while the lock is held. It reads the clock, so it is right after a pause.
-func (l *Lock) Err() error { return l.keeper.err() }
+func (l *Lock) Err() error { return l.refresher.err() }
 
 // Require returns the reads, which may be nil, and one more. With these, Txn commits only while the
 // lock is held. The lock may be in another keyspace of the cluster.
 func (l *Lock) Require(reads map[string]Revision) map[string]Revision {
 	all := map[string]Revision{}
 	maps.Copy(all, reads)
-	all[qualified+l.keeper.kv.config.Keyspace+"/"+l.keeper.key] = l.keeper.revision
+	all[qualified+l.refresher.kv.config.Keyspace+"/"+l.refresher.key] = l.refresher.revision
 	return all
 }
 
 // Unlock gives up the lock. It never fails, because a lock that is not deleted expires, and it takes
 // at most two seconds.
 func (l *Lock) Unlock() {
-	l.keeper.end("it was released")
-	l.contender.leave(l.keeper.revision, 2*time.Second)
+	l.refresher.end("it was released")
+	l.contender.leave(l.refresher.revision, 2*time.Second)
 }
 
 var atQuorum = Option{"consistency": "quorum"}
@@ -88,7 +88,7 @@ type contender struct {
 	kv                        *KeyValue
 	ttl                       time.Duration
 	id, prefix, holder, place string
-	queued                    *keeper // nil unless the place was written and may still exist
+	queued                    *refresher // nil unless the place was written and may still exist
 	waits, hasClaimed         bool
 }
 
@@ -323,8 +323,8 @@ func (c *contender) locked() error {
 	return &Error{Code: "LOCK_TIMEOUT", Message: c.holder + ": " + ErrLocked.Error(), cause: ErrLocked}
 }
 
-// keeper keeps a key alive, and decides when it counts as lost. That is final.
-type keeper struct {
+// refresher keeps a key alive, and decides when it counts as lost. That is final.
+type refresher struct {
 	kv       *KeyValue
 	key      string
 	revision Revision
@@ -335,19 +335,19 @@ type keeper struct {
 	sent     time.Time  // when the newest successful refresh was sent
 }
 
-func (kv *KeyValue) keep(ctx context.Context, key string, revision Revision, ttl time.Duration, sent time.Time) *keeper {
-	k := &keeper{kv: kv, key: key, revision: revision, ttl: ttl, sent: sent}
+func (kv *KeyValue) keep(ctx context.Context, key string, revision Revision, ttl time.Duration, sent time.Time) *refresher {
+	k := &refresher{kv: kv, key: key, revision: revision, ttl: ttl, sent: sent}
 	k.ctx, k.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	go k.run()
 	return k
 }
 
-func (k *keeper) end(why string) {
+func (k *refresher) end(why string) {
 	k.cancel(&Error{Code: "LOCK_LOST", Message: k.key + " is not held: " + why + "; begin again", cause: ErrLockLost})
 }
 
-// check ends the keeper if its time is up, and returns the age of its newest successful refresh.
-func (k *keeper) check() time.Duration {
+// check ends the refresher if its time is up, and returns the age of its newest successful refresh.
+func (k *refresher) check() time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	passed := age(k.sent)
@@ -357,12 +357,12 @@ func (k *keeper) check() time.Duration {
 	return passed
 }
 
-func (k *keeper) err() error {
+func (k *refresher) err() error {
 	k.check()
 	return context.Cause(k.ctx)
 }
 
-func (k *keeper) run() {
+func (k *refresher) run() {
 	for tried := (time.Time{}); k.err() == nil; {
 		passed := k.check()
 		untilDue := max(k.ttl/4-passed, k.ttl/10-age(tried))
@@ -377,7 +377,7 @@ func (k *keeper) run() {
 	}
 }
 
-func (k *keeper) refresh(sent time.Time) {
+func (k *refresher) refresh(sent time.Time) {
 	ctx, stop := context.WithTimeout(k.ctx, min(k.ttl/2, 10*time.Second))
 	defer stop()
 	r := k.kv.alone(ctx, refreshOp(k.key, k.revision, k.ttl))

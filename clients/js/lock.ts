@@ -52,7 +52,7 @@ export class Contender {
   #signal?: AbortSignal;
   #place = "";
   /** Keeps the place. Undefined unless the place was written and may still exist. */
-  #queued?: Keeper;
+  #queued?: Refresher;
   #hasClaimed = false;
   /** Whether the newest look has found someone else who holds the lock, or is ahead. */
   #isBlocked = false;
@@ -125,7 +125,7 @@ export class Contender {
     }
     const [ttl, sent] = [Math.min(this.#ttl, PLACE_TTL_MS_MAX), stopwatch()];
     const put = await this.#do({ op: "put", key: this.#place, value: "", ttl });
-    this.#queued = new Keeper(this.send, this.#place, revisionOf(put), ttl, sent);
+    this.#queued = new Refresher(this.send, this.#place, revisionOf(put), ttl, sent);
   }
 
   /** Returns a ticket or token that is greater than all earlier ones of the keyspace. */
@@ -194,13 +194,13 @@ export class Contender {
     const grant: Op = { op: "put", key, value: `${token} ${this.#id} `, ttl };
     const revision = await this.#writeAt(claimed, grant);
     if (!revision || sent() > ttl / 2) return; // the caller would begin with little time left
-    const keeper = new Keeper(this.send, key, revision, ttl, sent);
-    const check = () => void (keeper.isKept() || keeper.signal.throwIfAborted());
+    const refresher = new Refresher(this.send, key, revision, ttl, sent);
+    const check = () => void (refresher.isKept() || refresher.signal.throwIfAborted());
     const release = async () => {
-      keeper.end("it was released");
+      refresher.end("it was released");
       await atMost(RELEASE_MS, this.#leave(revision));
     };
-    const { signal } = keeper;
+    const { signal } = refresher;
     const read = { keyspace: this.keyspace, key, revision };
     return { ...read, token, signal, check, release, [Symbol.asyncDispose]: release };
   }
@@ -254,7 +254,7 @@ export class Contender {
 }
 
 /** Keeps a key alive, and decides when it counts as lost. That is final. */
-class Keeper {
+class Refresher {
   #ended = new AbortController();
   readonly signal = this.#ended.signal;
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.coordination.keeper import SESSION_BEAT, Keeper
 from bus_kv.coordination.lock import COUNTER, PLACE_TTL_MS_MAX, Contender
+from bus_kv.coordination.refresher import SESSION_INTERVAL, Refresher
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.batch import LEFT_OUT
 from tests.simulation.planted.locks import PLANTED, expired_claim_is_confirmed
@@ -195,18 +195,18 @@ def test_a_holder_that_is_cut_off_for_half_the_ttl_keeps_the_lock(ttl_ms: int) -
 def test_the_keys_of_a_dead_session_expire_together_within_each_group() -> None:
     stage, ttl_ms = LockStage(), 9000
     port = stage.port()
-    keeper = Keeper(port, ttl_ms, SESSION_BEAT)
+    refresher = Refresher(port, ttl_ms, SESSION_INTERVAL)
 
     async def put(*keys: bytes) -> None:
-        await keeper.put(dict.fromkeys(keys, b""), LEFT_OUT)
+        await refresher.put(dict.fromkeys(keys, b""), LEFT_OUT)
 
     port.spawn(put(*[b"%b%d" % (prefix, i) for prefix in (b"A", b"z") for i in range(25)]))
     stage.rest(1000)
     messages: list[str] = []
     stage.world.on_trace = lambda who, what: messages.append(what) if who == port.process.name else None
     stage.rest(ttl_ms)
-    assert len(messages) == 3 * 2, "one per beat and group"
-    port.spawn(put(b"A between two beats"))
+    assert len(messages) == 3 * 2, "one per refresh round and group"
+    port.spawn(put(b"A between two refresh rounds"))
     stage.rest(500)
     port.kill()
     for prefix in (b"A", b"z"):

@@ -261,11 +261,11 @@ async def the_keys_of_a_session_end_together(db: Client) -> None:
         await session.put("up/beating", "")
         first = await expiries()
 
-        async def has_beaten() -> bool:
+        async def has_refreshed() -> bool:
             return await expiries() != first
 
-        await until(has_beaten)
-    assert [(await anext(watch)).op for _ in range(2)] == ["put", "delete"], "a beat tells no watcher"
+        await until(has_refreshed)
+    assert [(await anext(watch)).op for _ in range(2)] == ["put", "delete"], "a refresh round tells no watcher"
 
 
 async def a_session_leaves_the_writes_of_others_alone(db: Client) -> None:
@@ -273,7 +273,7 @@ async def a_session_leaves_the_writes_of_others_alone(db: Client) -> None:
         async with db.session(LONG_MS) as session:
             await session.put_many({"up/mine": "", "up/taken": ""})
             await db.put("up/taken", "by another")
-            await session.put("up/third", "")  # a beat
+            await session.put("up/third", "")  # a refresh round
             await asyncio.Event().wait()
 
     with pytest.raises(SessionLost, match="'up/taken' has expired, or was changed"):

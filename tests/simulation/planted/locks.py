@@ -6,9 +6,9 @@ import inspect
 import textwrap
 from typing import TYPE_CHECKING
 
-from bus_kv.coordination import keeper
-from bus_kv.coordination.keeper import Keeper
+from bus_kv.coordination import refresher
 from bus_kv.coordination.lock import Contender
+from bus_kv.coordination.refresher import Refresher
 from bus_kv.protocol.requests import Body
 
 if TYPE_CHECKING:
@@ -54,12 +54,12 @@ def release_deletes_any_holder(patch: pytest.MonkeyPatch) -> None:
 
 def time_counts_from_the_reply(patch: pytest.MonkeyPatch) -> None:
     _rewrite(patch, Contender, "_confirm", ("version, sent_ns)", "version, self._port.now_ns())"), ("// 2", "* 1000"))
-    _rewrite(patch, Keeper, "put", ("outcome.version, sent_ns)", "outcome.version, self._port.now_ns())"))
-    _rewrite(patch, Keeper, "_send", ("= sent_ns, due_ns", "= self._port.now_ns(), due_ns"))
+    _rewrite(patch, Refresher, "put", ("outcome.version, sent_ns)", "outcome.version, self._port.now_ns())"))
+    _rewrite(patch, Refresher, "_send", ("= sent_ns, due_ns", "= self._port.now_ns(), due_ns"))
 
 
 def trusted_past_the_ttl(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(keeper, "TRUSTED", 1.5)
+    patch.setattr(refresher, "TRUSTED", 1.5)
 
 
 def queue_is_ignored(patch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,8 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from bus_kv.coordination.keeper import SESSION_BEAT, Keeper
 from bus_kv.coordination.lock import Contender, Grant, LockKeys
+from bus_kv.coordination.refresher import SESSION_INTERVAL, Refresher
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, Conflict
 from bus_kv.protocol.batch import LEFT_OUT
@@ -193,24 +193,24 @@ class LockUsers:
         random = self._random
         while not self._is_stopped:
             self._ids += 1
-            keeper = Keeper(port, self._ttl_ms, SESSION_BEAT, random.random())
+            refresher = Refresher(port, self._ttl_ms, SESSION_INTERVAL, random.random())
             keys = [b"%b%d/%d" % (prefix, self._ids, i) for prefix in SESSION_KEYS for i in range(2)]
-            while not (self._is_stopped or keeper.why_ended()):
+            while not (self._is_stopped or refresher.why_ended()):
                 if random.random() < 0.8:
-                    await keeper.put(dict.fromkeys(random.sample(keys, random.randint(1, 2)), b""), LEFT_OUT)
+                    await refresher.put(dict.fromkeys(random.sample(keys, random.randint(1, 2)), b""), LEFT_OUT)
                 else:
-                    await keeper.delete([random.choice(keys)])
+                    await refresher.delete([random.choice(keys)])
                 await port.sleep(self._time_ns(random.choice([0.1, 1.2])))
                 with suppress(BusKVError):
-                    await self._check_trust(port, keeper)
-            keeper.end("it was closed")
-            await keeper.delete(keys)
+                    await self._check_trust(port, refresher)
+            refresher.end("it was closed")
+            await refresher.delete(keys)
         self._working -= 1
 
-    async def _check_trust(self, port: SimulatedPort, keeper: Keeper) -> None:
-        """Check that keys exist as long as their keeper trusts them, if the servers' clocks agree."""
-        for key, version in [*keeper.versions.items()] if not self._cluster.shape.has_skew else ():
-            if (await port.get(key)).version != version and not keeper.why_ended():
+    async def _check_trust(self, port: SimulatedPort, refresher: Refresher) -> None:
+        """Check that keys exist as long as their refresher trusts them, if the servers' clocks agree."""
+        for key, version in [*refresher.versions.items()] if not self._cluster.shape.has_skew else ():
+            if (await port.get(key)).version != version and not refresher.why_ended():
                 raise Violation(f"L3: {key!r} is gone, and {port.process.name} still trusts it")
 
     # ---- the logs ----

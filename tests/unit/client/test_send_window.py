@@ -62,8 +62,8 @@ def test_a_refresh_leaves_at_once(silent_ms: int) -> None:
     client = Loader("put")
     client.sent()
     client.later(silent_ms)
-    beat = batch_of([Write(b.REFRESH, b"of a lock", None, (3, 1), 10_000)])
-    client.session.submit_together(beat, "default", ["beat"], client.now_ns)
+    refresh_round = batch_of([Write(b.REFRESH, b"of a lock", None, (3, 1), 10_000)])
+    client.session.submit_together(refresh_round, "default", ["refresh round"], client.now_ns)
     client.session.write(b.REFRESH, b"of a caller", None, "call", client.now_ns, condition=(3, 1), ttl_ms=10_000)
     [message] = client.sent()
     assert b"of a lock" in message.body

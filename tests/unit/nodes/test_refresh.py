@@ -116,7 +116,7 @@ def test_an_incomplete_or_atomic_refresh_is_refused(change: dict[str, Any]) -> N
 
 @pytest.mark.parametrize("last", [(1, 30), (2**40, 1)])
 @pytest.mark.parametrize("clients", [[], ["a", "b"] * 15])
-def test_a_beat_is_decoded_as_it_was_sent(last: b.Version, clients: list[str]) -> None:
+def test_a_refresh_round_is_decoded_as_it_was_sent(last: b.Version, clients: list[str]) -> None:
     batch = refreshing(KEYS, 5)
     batch.conditions[29] = last
     if clients:
@@ -129,7 +129,7 @@ def test_a_beat_is_decoded_as_it_was_sent(last: b.Version, clients: list[str]) -
 @pytest.mark.parametrize(
     "change", [{"conditions": b"x"}, {"conditions": bytes(24)}, {"kinds": b"\1"}, {"ttls_ms": [1]}, {"ttls_ms": None}]
 )
-def test_a_damaged_beat_is_refused(change: dict[str, Any]) -> None:
+def test_a_damaged_refresh_round_is_refused(change: dict[str, Any]) -> None:
     fields = decode_cbor(refreshing(KEYS[:1], 5).encode())
     with pytest.raises(MalformedRequest):
         b.check_batch(b.decode_batch(encode_cbor(fields | change)), Sizes(1 << 20))

@@ -4,7 +4,7 @@
       |-------------|-------|-------|-------|-------|-------|-------|----------|-------|
       0            0.25                                                       0.9      1 TTL
 
-`sent` is the time at which the newest successful beat was sent. The server extended the TTL later than that (L3).
+`sent` is the time at which the newest successful round of refreshes was sent. The server extended the TTL later than that (L3).
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Condition, Version
 
 TTL_MS_MIN = 100
-LOCK_BEAT, SESSION_BEAT = 1 / 4, 1 / 3
-"""Time between beats, as a share of the TTL. A session has many keys, so it trades some margin for cost."""
+LOCK_INTERVAL, SESSION_INTERVAL = 1 / 4, 1 / 3
+"""Time between rounds, as a share of the TTL. A session has many keys, so it trades some margin for cost."""
 RETRY = 0.1
-"""Time after which a beat without success is followed by another one. A keeper of several keys that has no reply yet
-waits for a whole beat, because its retries could keep a slow cluster overloaded."""
+"""Time after which a round without success is followed by another one. A refresher of several keys that has no reply
+yet waits for a whole interval, because its retries could keep a slow cluster overloaded."""
 GRID = 0.01
-"""Beats are due at multiples of this time. So those of one machine leave together, and share an entry and an fsync."""
+"""Rounds are due at multiples of this time. So those of one machine leave together, and share an entry and an fsync."""
 TRUSTED = 0.9
 """The share of the TTL that the holder relies on. The rest allows for the rates of clocks, and for stopping."""
 
 
-class Keeper:
+class Refresher:
     """Keys that are refreshed together. If one of them is lost, all are, and for good."""
 
-    def __init__(self, port: Port, ttl_ms: int, beat: float, phase: float = 1.0) -> None:
-        """`phase`, from 0 to 1, shortens the first interval after a put. It spreads the beats of many keepers."""
+    def __init__(self, port: Port, ttl_ms: int, interval: float, phase: float = 1.0) -> None:
+        """`phase`, from 0 to 1, shortens the first interval after a put. It spreads the rounds of many refreshers."""
         self._port, self._ttl_ms = port, ttl_ms
-        self._beat, self._phase = beat, phase
+        self._interval, self._phase = interval, phase
         self.versions: dict[bytes, Version] = {}
         self.on_lost: Callable[[], object] = lambda: None
-        self._sent_ns = self._due_ns = self._beats = 0
+        self._sent_ns = self._due_ns = self._rounds = 0
         self._writing: set[bytes] = set()
         """Keys with a write in flight. Their versions may be outdated, so a refused refresh says nothing."""
         self._is_running = False
@@ -64,7 +64,7 @@ class Keeper:
     def adopt(self, key: bytes, version: Version, sent_ns: int) -> None:
         """Keep a key whose TTL was set by a request that was sent at this time."""
         if not self.versions:
-            self._sent_ns, self._due_ns = sent_ns, self._after(sent_ns, self._beat * self._phase)
+            self._sent_ns, self._due_ns = sent_ns, self._after(sent_ns, self._interval * self._phase)
         self.versions[key], self._sent_ns = version, min(self._sent_ns, sent_ns)
         if not self._is_running:
             self._is_running = True
@@ -77,27 +77,27 @@ class Keeper:
     def _after(self, start_ns: int, share: float) -> int:
         return start_ns + int(self._ttl_ms * MILLISECOND_NS * share)
 
-    # ---- beats ----
+    # ---- rounds ----
 
     async def _run(self) -> None:
         while self.versions and not self.why_ended():
             now_ns = self._port.now_ns()
             if now_ns >= self._due_ns:
-                self._due_ns = self._after(now_ns, self._beat if len(self.versions) > 1 else RETRY)
+                self._due_ns = self._after(now_ns, self._interval if len(self.versions) > 1 else RETRY)
                 self._port.spawn(self._refresh())
-            # Nothing wakes this loop, so it looks in time for a beat that a put has brought forward.
+            # Nothing wakes this loop, so it looks in time for a round that a put has brought forward.
             await self._port.sleep(min(self._due_ns, self._deadline_ns, self._after(now_ns, RETRY)) - now_ns)
         self._is_running = False
 
     async def _refresh(self) -> None:
         if self.versions and not self.why_ended():
-            await self._send([], self._beat)
+            await self._send([], self._interval)
 
     async def _send(self, puts: list[Write], interval: float) -> Sequence[Versioned | BusKVError]:
         """Send the puts with a refresh of all keys, which gives them one expiry time. Return the puts' outcomes."""
         sent_ns, versions = self._port.now_ns(), {**self.versions}
         refreshes = [Write(b.REFRESH, key, None, version, self._ttl_ms) for key, version in versions.items()]
-        self._beats += 1
+        self._rounds += 1
         outcomes = await self._port.write(refreshes + puts)
         is_whole = self.versions.items() <= versions.items()
         for (_, key, _, version, _), outcome in zip(refreshes, outcomes, strict=False):
@@ -116,12 +116,14 @@ class Keeper:
 
     async def put(self, values: Mapping[bytes, bytes], condition: Condition) -> Sequence[Versioned | BusKVError]:
         """Write keys and keep them. A key whose put has an unknown outcome has no known version, and is dropped."""
-        sent_ns, beats = self._port.now_ns(), self._beats + 1
+        sent_ns, rounds = self._port.now_ns(), self._rounds + 1
         puts = [Write(b.PUT, key, value, condition, self._ttl_ms) for key, value in values.items()]
         self._writing = {*values}
-        # This is a beat too. Another one would lack the new keys, so it waits unless it is urgent.
-        self._due_ns = max(self._due_ns, min(self._after(sent_ns, RETRY), self._after(self._sent_ns, 2 * self._beat)))
-        outcomes = await self._send(puts, self._beat * self._phase)
+        # This is a round too. Another one would lack the new keys, so it waits unless it is urgent.
+        self._due_ns = max(
+            self._due_ns, min(self._after(sent_ns, RETRY), self._after(self._sent_ns, 2 * self._interval))
+        )
+        outcomes = await self._send(puts, self._interval * self._phase)
         self._writing = set()
         for key, outcome in zip(values, outcomes, strict=True):
             if not isinstance(outcome, BusKVError):
@@ -129,8 +131,8 @@ class Keeper:
                 self.adopt(key, outcome.version, sent_ns)
             elif not outcome.definite:
                 self.versions.pop(key, None)
-        if self._beats != beats:
-            self._due_ns = sent_ns  # a beat has passed the put, so their keys would not end together
+        if self._rounds != rounds:
+            self._due_ns = sent_ns  # a round has passed the put, so their keys would not end together
         return outcomes
 
     async def delete(self, keys: Sequence[bytes]) -> Sequence[Versioned | BusKVError]:
