@@ -90,7 +90,7 @@ class Step(NamedTuple):
     refused: bytes = b""
     """The token of the key that caused the abort."""
     trace: TraceContext | None = None
-    patience: Count = 1
+    timeout_units: Count = 1
     """Recovery waits longer by a quarter of a second for each unit. It grows with the size of the transaction."""
     handed: Count | None = None
     """`ShardMap.handed` of the receiving group, in a query for the decision that names no key."""

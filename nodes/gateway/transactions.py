@@ -60,8 +60,8 @@ INTENT_TIMEOUT_NS = 250 * MILLISECOND_NS
 DECISION_TIMEOUT_NS = SECOND_NS
 """The deciding group's primary resolves a decision that is older than this."""
 LIVE_NODE_FACTOR = 9
-"""While the driving node is up, both timeouts are multiplied by this and extended by `Step.patience`. The node may only
-be slow, and a query aborts its transaction."""
+"""While the driving node is up, both timeouts are multiplied by this and extended by `Step.timeout_units`. The node may
+only be slow, and a query aborts its transaction."""
 ORPHAN_MS = 5000
 """How long an intent waits if its deciding group is deleted. A former member may still know of a commit."""
 RETRY_NS = 50 * MILLISECOND_NS
@@ -191,7 +191,7 @@ class Transactions(TimedComponent):
             groups=[(group, map.groups[group].created) for group in (decider.group, *prepared)],
             shards=[*dict.fromkeys([shard.id for shard in (decider, *shards)])][:SHARDS_MAX],
             trace=batch.traces[0][2] if batch.traces else None,
-            patience=pieces + txn.extra_time_ns // INTENT_TIMEOUT_NS,
+            timeout_units=pieces + txn.extra_time_ns // INTENT_TIMEOUT_NS,
         )
         return _Commit(txn, step, with_decision, [*prepared.values()], [{}] * len(batch), growth or None)
 
@@ -467,8 +467,8 @@ class Transactions(TimedComponent):
         """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
         now_ns, node = self._node.now_ns, self._node.map.nodes.get(step.attempt.partition("/")[0])
         is_up = node is not None and node.state is not NodeState.DOWN
-        patient_ns = timeout_ns * LIVE_NODE_FACTOR + INTENT_TIMEOUT_NS * (step.patience - 1)
-        idle_ns = patient_ns if is_up else timeout_ns
+        extended_ns = timeout_ns * LIVE_NODE_FACTOR + INTENT_TIMEOUT_NS * (step.timeout_units - 1)
+        idle_ns = extended_ns if is_up else timeout_ns
         if now_ns - seen_ns[step.attempt] < idle_ns:
             return False
         seen_ns[step.attempt] = now_ns - idle_ns + timeout_ns

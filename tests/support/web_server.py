@@ -17,7 +17,7 @@ from typing import Any
 import bus_kv
 from bus_kv.errors import BusKVError
 
-PATIENCE_S = 100
+RETRY_FOR_S = 100
 TTL_MS = 600_000
 
 
@@ -56,7 +56,7 @@ def objects(db: bus_kv.DistributedKVDB) -> None:
                 sys.exit()
             assert mirror["forked/n"] == 6
             numbers.incr("forked/n")
-            mirror.sync(PATIENCE_S)
+            mirror.sync(RETRY_FOR_S)
             assert mirror["forked/n"] == 7
 
 
@@ -104,7 +104,7 @@ def mutexes(db: bus_kv.DistributedKVDB) -> None:
 
 def asynchronous(_: bus_kv.DistributedKVDB) -> None:
     with asyncio.Runner() as runner:
-        db = bus_kv.connect(sys.argv[2], root=sys.argv[3], timeout_s=PATIENCE_S)
+        db = bus_kv.connect(sys.argv[2], root=sys.argv[3], timeout_s=RETRY_FOR_S)
         runner.run(db.open())
         if is_child():
             assert code_of(lambda: asyncio.run(db.get("k"))) == code_of(db.new_request_id) == "CLIENT_CLOSED"
@@ -145,5 +145,5 @@ def interrupts(db: bus_kv.DistributedKVDB) -> None:
 if __name__ == "__main__":
     warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
     with bus_kv.DistributedKVDB() as client:
-        client.initialize(servers=sys.argv[2], root=sys.argv[3], client_id=str(os.getpid()), timeout_s=PATIENCE_S)
+        client.initialize(servers=sys.argv[2], root=sys.argv[3], client_id=str(os.getpid()), timeout_s=RETRY_FOR_S)
         globals()[sys.argv[1]](client)

@@ -22,7 +22,7 @@ from bus_kv.protocol.requests import given
 IN_FLIGHT_MAX = 4
 CHUNK_ROWS_MAX = 16_000
 """Uncommitted rows count towards `tail_operations_max`, which must leave room for other clients."""
-PATIENCE_S = 60.0
+RETRY_FOR_S = 60.0
 """How long a request is repeated while a group fails over, or waits for its disk or its index."""
 
 
@@ -70,8 +70,8 @@ async def _send(db: Client, keyspace: str, rows: Any) -> None:
 
 
 async def patiently(call: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
-    """Repeat a call that may be executed twice, for up to PATIENCE_S. Raises BusKVError."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    """Repeat a call that may be executed twice, for up to RETRY_FOR_S. Raises BusKVError."""
+    deadline_s = time.monotonic() + RETRY_FOR_S
     while True:
         try:
             return await call(*arguments, **options)

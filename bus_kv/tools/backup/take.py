@@ -45,7 +45,7 @@ FILE_BYTES, FILE_ROWS = 32 << 20, 250_000
 RESTARTS_MAX = 3
 PURGE_CUTS_MAX = 3
 """New cuts that a run takes because of the purges in one keyspace."""
-CUT_PATIENCE_S, REPORT_S = 60.0, 10.0
+CUT_RETRY_FOR_S, REPORT_S = 60.0, 10.0
 NEW_CUTS_MAX, NEW_CUT_PAUSE_S = 150, 5.0
 """Cuts that a failover, a move or a restart may spoil. The pauses between them add up to ten minutes."""
 CHECK_CUT_POLLS = 50
@@ -159,7 +159,7 @@ class Backup:
 
     async def _take_cut(self) -> None:
         """Take a cut, and begin a full backup there for each keyspace that has no stream."""
-        deadline_s, is_reported = time.monotonic() + CUT_PATIENCE_S, False
+        deadline_s, is_reported = time.monotonic() + CUT_RETRY_FOR_S, False
         while True:
             try:
                 self._cut = shaped(await self._db.admin("cut", {}), TakenCut)

@@ -28,7 +28,7 @@ from bus_kv.tools.load.bucket import Bucket, BucketChange
 T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.25
-PATIENCE_S = 60.0
+RETRY_FOR_S = 60.0
 """How long a copy without --follow, or one that was told to stop, retries."""
 STOP_S = 30.0
 """How long a stopped copy may take to apply the last changes."""
@@ -216,7 +216,7 @@ class BucketCopy:
                 result = await work()
             except BusKVError as error:
                 is_endless = self.follow and not self._stop_timer
-                if not (error.retriable and (is_endless or perf_counter() - since_s < PATIENCE_S)):
+                if not (error.retriable and (is_endless or perf_counter() - since_s < RETRY_FOR_S)):
                     raise
                 if not has_warned:
                     self.call.out.warning(f"the copy is waiting: {error.message}")

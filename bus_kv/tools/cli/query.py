@@ -24,7 +24,7 @@ from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
 from bus_kv.tools.cli.output import bytes_text, version_text
-from bus_kv.tools.cli.watch import PATIENCE_S, next_changes
+from bus_kv.tools.cli.watch import RETRY_FOR_S, next_changes
 
 HISTORY_LIMIT_DEFAULT = 100
 
@@ -161,7 +161,7 @@ async def _newest(db: Client, query: str) -> list[OplogRow]:
 
 async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: dict[str, str]) -> None:
     """Show the newest operations, then watch every keyspace until cancelled. `wanted` filters by columns."""
-    watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=PATIENCE_S)
+    watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=RETRY_FOR_S)
     # The watches begin before the query, so nothing falls between them. Both may have an operation.
     watches = {name: await watch(keyspace=name) for name in (await db.map()).visible_keyspaces}
     rows = await _newest(db, query)

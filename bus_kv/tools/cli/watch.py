@@ -21,7 +21,7 @@ from bus_kv.tools.cli.output import show, version_text
 from bus_kv.tools.cli.publisher import Publication, Publisher
 
 Values = Annotated[bool, typer.Option("--values", help="begin with the values that exist")]
-PATIENCE_S = 5.0
+RETRY_FOR_S = 5.0
 """Duration of an outage after which a command reports it."""
 
 
@@ -55,7 +55,7 @@ async def watch(
             values=values,
             keys_only=keys_only,
             keyspace=keyspace,
-            timeout_s=PATIENCE_S,
+            timeout_s=RETRY_FOR_S,
         )
         await _begin(changes)
         call.out.note("watching; Ctrl-C ends it")
@@ -165,7 +165,7 @@ async def publish(
         await db.watch(keyspace=keyspace)  # fails if there is no such keyspace
         stored = await _StoredCursor.load(db, keyspace)
         cursor = stored.cursor if since is None else None if since == "now" else since
-        changes = db.watch(since=cursor, values=values, keyspace=keyspace, timeout_s=PATIENCE_S)
+        changes = db.watch(since=cursor, values=values, keyspace=keyspace, timeout_s=RETRY_FOR_S)
         await _begin(changes)
         pattern = subjects.any_change(keyspace)
         async with Publisher(call.options, pattern, call.out.warning) as publisher:

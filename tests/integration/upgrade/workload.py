@@ -13,7 +13,7 @@ from functools import partial
 import bus_kv
 from bus_kv.knobs import Knobs
 
-PATIENCE_S = 150.0
+RETRY_FOR_S = 150.0
 """The client retries for this long, as the contract allows. The machine may be busy."""
 HOUR_MS = 3_600_000
 PAUSE_S = 0.2
@@ -38,7 +38,7 @@ class Workload:
                 receipt = await db.put(key, key, if_version=None, ttl_ms=HOUR_MS)
                 await db.put(f"short/{self.name}/{self.rounds}", "", ttl_ms=50)
                 assert (await db.incr(f"n/{self.name}")).value == self.rounds + 1
-                await db.run(self._transfer, timeout_s=PATIENCE_S)
+                await db.run(self._transfer, timeout_s=RETRY_FOR_S)
                 self.versions[key] = receipt.version
                 self.rounds += 1
             await asyncio.sleep(PAUSE_S)
@@ -60,7 +60,7 @@ class Workload:
             entries = [entry async for entry in db.scan(prefix=f"k/{self.name}/")]
             assert {entry.key: entry.version for entry in entries} == self.versions
             assert all(entry.value == entry.key and entry.expires_at for entry in entries)
-            balances = await db.snapshot(self.accounts, timeout_s=PATIENCE_S)
+            balances = await db.snapshot(self.accounts, timeout_s=RETRY_FOR_S)
             assert [int(entry.text or 0) for entry in balances] == [-self.rounds, self.rounds]
             while len(self.watched) < self.rounds or await db.count(prefix=f"short/{self.name}/"):
                 await asyncio.sleep(PAUSE_S)
@@ -83,7 +83,7 @@ async def main(url: str, root: str, name: str) -> None:
     stdin = asyncio.StreamReader()
     protocol = partial(asyncio.StreamReaderProtocol, stdin)
     await asyncio.get_running_loop().connect_read_pipe(protocol, sys.stdin)
-    knobs = Knobs(client_timeout_s=PATIENCE_S)
+    knobs = Knobs(client_timeout_s=RETRY_FOR_S)
     async with bus_kv.connect(url, root=root, knobs=knobs) as db, asyncio.TaskGroup() as group:
         workload, watch = Workload(db, name), await db.watch(f"k/{name}/", timeout_s=None)
         tasks = [group.create_task(workload.write()), group.create_task(workload.follow(watch))]

@@ -14,7 +14,7 @@ from nodes.kv.request import Request
 from tests.support.state import puts
 from tests.support.trio import LATE_NS, Trio, calling
 
-STEP = Step(PREPARE, ("client", 1), "run", ("default", b"a"), [("g1", 0)], patience=2)
+STEP = Step(PREPARE, ("client", 1), "run", ("default", b"a"), [("g1", 0)], timeout_units=2)
 
 
 def step_batch(key: bytes, step: Step | None = None) -> Batch:
