@@ -1,9 +1,9 @@
 """Amnesia: a log that has forgotten entries or promises which its node has acknowledged (R15, R16).
 
 A damaged write-ahead log, or an older copy of the data directory, leaves a log that is valid but too short. So two
-places record how far each log had come: a note on the node's own disk (nodes/storage/note.py), and a key in the
-map's store (coordinator/groups/log_ends.py). A replica that may have forgotten something is a source of entries, but
-has no vote (nodes/groups/amnesia.py).
+places record how far each log had come: an end marker on the node's own disk (nodes/storage/end_marker.py), and a key
+in the map's store (coordinator/groups/log_ends.py). A replica that may have forgotten something is a source of entries,
+but has no vote (nodes/groups/amnesia.py).
 
 Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (2018).
 """

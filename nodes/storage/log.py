@@ -6,8 +6,8 @@
 If the disk is full, the thread retries until there is space. Any other disk error is fatal, because the contents of
 the file are unknown after a failed fsync.
 
-SQLite ends its WAL silently at a bad byte. So each commit is noted in another file (note.py). A log that ends before
-its note, or whose WAL shows damage, opens with `amnesia`.
+SQLite ends its WAL silently at a bad byte. So each commit is recorded in another file (end_marker.py). A log that ends
+before its end marker, or whose WAL shows damage, opens with `amnesia`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.files import make_directory, sync_directory
-from nodes.storage.note import LogNote, NoteWriter, read_note
+from nodes.storage.end_marker import EndMarker, MarkerWriter, read_marker
 
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
@@ -100,8 +100,8 @@ class NodeLog:
         self._format = FORMAT_OLDEST
         self.amnesia: AmnesiaByGroup = {}
         """The groups with amnesia, as of the opening (R15)."""
-        self._note: LogNote
-        self._note_writer: NoteWriter | None = None
+        self._marker: EndMarker
+        self._marker_writer: MarkerWriter | None = None
         self._lock = _lock(directory)
         try:
             with _disk_errors(self.path):
@@ -164,7 +164,7 @@ class NodeLog:
             try:
                 self._commit(appends)
                 self.commits.add(perf_counter_ns() - began_ns)
-                self._write_note()
+                self._write_marker()
                 return
             except sqlite3.Error as error:
                 if self._db.in_transaction:
@@ -188,19 +188,19 @@ class NodeLog:
             values = ",".join(["(?,?,?,?,?)"] * len(entries))
             columns = chain(*map(_entry_columns, entries))
             self._db.execute(f"INSERT INTO entries VALUES {values}", [*columns])
-            ends = self._note.ends
+            ends = self._marker.ends
             for row in entries:
                 ends[row.group] = DurableEnd(ends.get(row.group, NO_END).promised, (row.epoch, row.last))
         elif any(append.is_probe for append in appends):  # any other empty append only waits for the earlier ones
             self._put_meta("probe", secrets.token_hex(4))  # SQLite would not write an unchanged row
 
-    def _write_note(self) -> None:
-        """Note the last commit, before anything is acknowledged for it."""
-        if self._note_writer:
-            self._note_writer.write(self._note)
-        elif self._format >= AMNESIA_FORMAT:  # the previous release would not keep the note current
+    def _write_marker(self) -> None:
+        """Record the last commit, before anything is acknowledged for it."""
+        if self._marker_writer:
+            self._marker_writer.write(self._marker)
+        elif self._format >= AMNESIA_FORMAT:  # the previous release would not keep the end marker current
             with suppress(OSError):
-                self._note_writer = NoteWriter(self.path.parent, self._note)
+                self._marker_writer = MarkerWriter(self.path.parent, self._marker)
 
     def _commit_statements(self, appends: list[Append], rows: list[EntryRow | Truncation]) -> None:
         """Commit the general case: entries and truncations in order, then promises, removals and the map."""
@@ -224,10 +224,10 @@ class NodeLog:
                 self._put_map(append.map)
             if append.amnesia is not None:
                 self._put_meta("amnesia", json.dumps(append.amnesia))
-        self._put_meta("generation", str(self._note.generation + 1))
+        self._put_meta("generation", str(self._marker.generation + 1))
         ends = self._read_ends()
         self._db.execute("COMMIT")
-        self._note.generation, self._note.ends = self._note.generation + 1, ends
+        self._marker.generation, self._marker.ends = self._marker.generation + 1, ends
         self._format = max([self._format, *[append.map["format"] for append in appends if append.map]])
         emptied = [(row.group,) for row in rows if isinstance(row, Truncation) and not row.keep]
         for (group,) in (*deleted, *aside, *emptied):
@@ -356,8 +356,8 @@ class NodeLog:
             self._thread.join(deadline_s)
         if not self._thread.is_alive():
             self._db.close()
-            if self._note_writer:
-                self._note_writer.close()
+            if self._marker_writer:
+                self._marker_writer.close()
             os.close(self._lock)
 
     # ---- opening and recovery, before `start`; errors are raised as DiskError ----
@@ -382,28 +382,28 @@ class NodeLog:
             raise DiskError(f"the log {self.path} cannot be read: {error.strerror}") from None
 
     def _check_end(self, is_wal_damaged: bool) -> None:
-        """Compare the log with its note, and record any amnesia before a write or a new note deletes the evidence."""
+        """Compare the log with its end marker, and record any amnesia before a write or a new end marker deletes the evidence."""
         meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
-        noted = read_note(self.path.parent)
+        marker = read_marker(self.path.parent)
         try:
             self.amnesia = {
                 group: (epoch, seq) for group, (epoch, seq) in json.loads(meta.get("amnesia", "{}")).items()
             }
-            found = self._note = LogNote(self.incarnation, int(meta.get("generation", 0)), self._read_ends())
+            found = self._marker = EndMarker(self.incarnation, int(meta.get("generation", 0)), self._read_ends())
         except (ValueError, TypeError, AttributeError) as error:
             raise _damaged(self.path, repr(error)) from None
         group, after = "", "SELECT min(group_id) FROM entries WHERE group_id > ?"
         while (group := self._db.execute(after, (group,)).fetchone()[0]) is not None:
             if group not in found.ends:
                 raise _damaged(self.path, f"it has entries of group {group}, but not its promise")
-        if is_wal_damaged or (noted and noted.is_beyond(found)):
+        if is_wal_damaged or (marker and marker.is_beyond(found)):
             if self._db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
                 raise _damaged(self.path, "it has lost its end, and has a bad page")
-            self.amnesia = amnesia_after(found.ends, noted.ends if noted else {}, self.amnesia)
+            self.amnesia = amnesia_after(found.ends, marker.ends if marker else {}, self.amnesia)
             self._put_meta("amnesia", json.dumps(self.amnesia))
-        if self.amnesia and self._format < AMNESIA_FORMAT and not noted:
+        if self.amnesia and self._format < AMNESIA_FORMAT and not marker:
             raise _damaged(self.path, "its write-ahead log has lost commits")
-        self._write_note()
+        self._write_marker()
 
     def _identify(self, node: str) -> str:
         """Initialize a new log, or check the format and owner of an existing one. Return its incarnation."""

@@ -1,6 +1,6 @@
 """A member forgets the end of its log and its promises, while all other faults go on (R15, R16).
 
-Its log is damaged, so that the note on its disk shows it. Or its disk is an older image, and the map store does.
+Its log is damaged, so that the end marker on its disk shows it. Or its disk is an older image, and the map store does.
 The fault strikes only where a recorded log end shows it, and where no group is left without a copy of its writes.
 """
 

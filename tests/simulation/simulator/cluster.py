@@ -203,7 +203,7 @@ class Cluster:
             image.note.ends.get(id, NO_END) < end and not old_map.has_deleted(id, end.promised)
             for id, end in ends.items()
         )
-        if not (is_in_store if is_whole_disk else disk.is_noted_beyond(image)):
+        if not (is_in_store if is_whole_disk else disk.is_marker_beyond(image)):
             return False
         self.world.note(process.name, "gets an older disk" if is_whole_disk else "loses the end of its log")
         self.amnesias += 1

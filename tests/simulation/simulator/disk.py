@@ -1,7 +1,7 @@
 """The simulated log on disk.
 
 An append is durable when it completes. A crash keeps all completed appends, and all or nothing of the transaction in
-flight. The disk can be full, slow, or hang. It keeps the note of nodes/storage/note.py.
+flight. The disk can be full, slow, or hang. It keeps the end marker of nodes/storage/end_marker.py.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bus_kv.protocol.amnesia import AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_detached
 from nodes.groups.handoff import lacks_detached_range
-from nodes.storage.note import LogNote
+from nodes.storage.end_marker import EndMarker
 from tests.simulation.simulator.describe import describe_append
 from tests.simulation.simulator.state import State
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -43,7 +43,7 @@ class Image(NamedTuple):
     replicas: dict[str, ReplicaRow]
     map: dict[str, Any] | None
     amnesia: AmnesiaByGroup
-    note: LogNote
+    marker: EndMarker
     state: bytes
 
 
@@ -75,23 +75,23 @@ class Disk:
         """Until this time, each fsync takes that long."""
         self.amnesia: AmnesiaByGroup = {}
         self._generation = 0
-        self._note = self._as_note()
+        self._marker = self._as_marker()
         self.is_older_image = False
         """Whether the disk was replaced by an older image, and has not recorded that yet."""
         self.has_forgotten = False
         """Whether the disk has ever forgotten anything."""
 
-    def _as_note(self) -> LogNote:
+    def _as_marker(self) -> EndMarker:
         lasts = {group: (rows[-1].epoch, rows[-1].last) for group, rows in self.entries.items() if rows}
         ends = {group: DurableEnd(row.promised_epoch, lasts.get(group, (0, 0))) for group, row in self.replicas.items()}
-        return LogNote(self.incarnation, self._generation, ends)
+        return EndMarker(self.incarnation, self._generation, ends)
 
     def check_end(self) -> None:
-        """Compare the log with its note, as `NodeLog` does when it opens."""
-        found = self._as_note()
-        if self._note.is_beyond(found):
-            self._store_amnesia(amnesia_after(found.ends, self._note.ends, self.amnesia))
-        self._note = found
+        """Compare the log with its end marker, as `NodeLog` does when it opens."""
+        found = self._as_marker()
+        if self._marker.is_beyond(found):
+            self._store_amnesia(amnesia_after(found.ends, self._marker.ends, self.amnesia))
+        self._marker = found
 
     def _store_amnesia(self, amnesia: AmnesiaByGroup) -> None:
         if not self.has_forgotten:
@@ -102,17 +102,17 @@ class Disk:
         entries = {group: [*rows] for group, rows in self.entries.items()}
         discarded = {group: [*rows] for group, rows in self.discarded.items()}
         state = pickle.dumps(self.state.groups)
-        return Image(entries, discarded, {**self.replicas}, self.map, self.amnesia, self._as_note(), state)
+        return Image(entries, discarded, {**self.replicas}, self.map, self.amnesia, self._as_marker(), state)
 
-    def is_noted_beyond(self, image: Image) -> bool:
-        return self._note.is_beyond(image.note)
+    def is_marker_beyond(self, image: Image) -> bool:
+        return self._marker.is_beyond(image.marker)
 
     def put_back(self, image: Image, is_whole_disk: bool) -> None:
-        """Replace the log by an older one. Without `is_whole_disk` the note stays, and the state too if it can."""
-        self.entries, self.discarded, self.replicas, self.map, self.amnesia, note, state = image
-        self._generation, self.is_older_image, self.has_forgotten = note.generation, is_whole_disk, True
+        """Replace the log by an older one. Without `is_whole_disk` the end marker stays, and the state too if it can."""
+        self.entries, self.discarded, self.replicas, self.map, self.amnesia, marker, state = image
+        self._generation, self.is_older_image, self.has_forgotten = marker.generation, is_whole_disk, True
         if is_whole_disk:
-            self._note = note
+            self._marker = marker
         self.state.put_back(state if is_whole_disk or not self.can_replay(self.state.marks) else None)
 
     def open(self, notify: Callable[[Any], None]) -> None:
@@ -145,7 +145,7 @@ class Disk:
             self._world.after(200 * MILLISECOND_NS, lambda: self._complete(life))
             return
         self._persist(self._in_flight)
-        self._note = self._as_note()
+        self._marker = self._as_marker()
         ticket = self._in_flight[-1].ticket
         self._in_flight = []
         self._notify(AppendCompleted(ticket))

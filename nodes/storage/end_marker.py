@@ -1,7 +1,7 @@
-"""The file `log.note`: a record of how far the log had come (bus_kv/protocol/amnesia.py, R16).
+"""The end marker, in the file `log.note`: a record of how far the log had come (bus_kv/protocol/amnesia.py, R16).
 
 SQLite ends its WAL silently at the first bad byte, and cannot tell damage from a commit that a power loss has torn. The
-note can. It is written after each commit, so it never claims more than was durable. It has no fsync of its own on the
+marker can. It is written after each commit, so it never claims more than was durable. It has no fsync of its own on the
 path of a write: it survives a kill at once, and a power loss after a second.
 
 The file has two slots with checksums. The one that was synced last is not written, so a power loss cannot tear both.
@@ -23,7 +23,7 @@ from bus_kv.protocol.amnesia import NO_END, DurableEnd
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.files import sync_directory
 
-NOTE_NAME = "log.note"
+MARKER_NAME = "log.note"
 SYNC_INTERVAL_S = 1.0
 SLOT_BYTES = 256 << 10
 """Room for thousands of groups. The unused part of a slot is a hole in the file."""
@@ -31,19 +31,19 @@ _HEADER = struct.Struct(">II")
 """Length and CRC-32 of the rest."""
 
 
-class LogNote(Struct, array_like=True):
+class EndMarker(Struct, array_like=True):
     """The state of a log after a commit."""
 
     incarnation: str
     generation: int
     """Counts the commits that did more than append entries. Between two of them, ends only grow. So a truncation
-    raises no false alarm, although the note is written later."""
+    raises no false alarm, although the marker is written later."""
     ends: dict[str, DurableEnd]
     number: int = 0
-    """Counts the notes of one process, to tell the newer slot."""
+    """Counts the markers of one process, to tell the newer slot."""
 
-    def is_beyond(self, found: LogNote) -> bool:
-        """Return whether a log that is now in the state `found` has lost something since this note."""
+    def is_beyond(self, found: EndMarker) -> bool:
+        """Return whether a log that is now in the state `found` has lost something since this marker."""
         if self.incarnation != found.incarnation:
             return False
         if self.generation != found.generation:
@@ -51,31 +51,31 @@ class LogNote(Struct, array_like=True):
         return any(found.ends.get(group, NO_END) < end for group, end in self.ends.items())
 
 
-def read_note(directory: Path) -> LogNote | None:
-    """Return the newest intact note. A missing or unreadable file proves nothing."""
+def read_marker(directory: Path) -> EndMarker | None:
+    """Return the newest intact marker. A missing or unreadable file proves nothing."""
     try:
-        data = (directory / NOTE_NAME).read_bytes()
+        data = (directory / MARKER_NAME).read_bytes()
     except OSError:
         return None
-    notes = []
+    markers = []
     for start in (0, SLOT_BYTES):
         with suppress(struct.error, msgspec.MsgspecError):
             size, checksum = _HEADER.unpack_from(data, start)
             body = data[start + _HEADER.size :][:size]
             if zlib.crc32(body) == checksum:
-                notes.append(msgspec.msgpack.decode(body, type=LogNote))
-    return max(notes, key=lambda note: note.number, default=None)
+                markers.append(msgspec.msgpack.decode(body, type=EndMarker))
+    return max(markers, key=lambda marker: marker.number, default=None)
 
 
-class NoteWriter:
-    """Writes notes for one thread, and syncs them in another.
+class MarkerWriter:
+    """Writes markers for one thread, and syncs them in another.
 
-    It ignores errors of the disk: an outdated note is only weaker evidence, and the log reports the disk's failure.
+    It ignores errors of the disk: an outdated marker is only weaker evidence, and the log reports the disk's failure.
     """
 
-    def __init__(self, directory: Path, first: LogNote) -> None:
-        """Replace both slots durably, so that no note of an earlier process remains. Raises OSError."""
-        self._file = os.open(directory / NOTE_NAME, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    def __init__(self, directory: Path, first: EndMarker) -> None:
+        """Replace both slots durably, so that no marker of an earlier process remains. Raises OSError."""
+        self._file = os.open(directory / MARKER_NAME, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
         self._is_dirty = False
         for self._start in (SLOT_BYTES, 0):
             self.write(first)
@@ -83,11 +83,11 @@ class NoteWriter:
             os.fdatasync(self._file)
             sync_directory(directory)
         self._closing = threading.Event()
-        NamedThread(target=self._sync_regularly, name="log_note", daemon=True).start()
+        NamedThread(target=self._sync_regularly, name="end_marker", daemon=True).start()
 
-    def write(self, note: LogNote) -> None:
-        note.number += 1
-        body = msgspec.msgpack.encode(note)
+    def write(self, marker: EndMarker) -> None:
+        marker.number += 1
+        body = msgspec.msgpack.encode(marker)
         try:
             os.pwrite(self._file, _HEADER.pack(len(body), zlib.crc32(body)) + body, self._start)
         except OSError:
@@ -105,5 +105,5 @@ class NoteWriter:
         os.close(self._file)
 
     def close(self) -> None:
-        """End the thread, without waiting for the disk. No note may be written afterwards."""
+        """End the thread, without waiting for the disk. No marker may be written afterwards."""
         self._closing.set()

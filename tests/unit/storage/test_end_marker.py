@@ -9,8 +9,8 @@ import pytest
 
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Trim, Truncation
 from bus_kv.protocol.amnesia import AMNESIA_FORMAT, AmnesiaByGroup
+from nodes.storage.end_marker import MARKER_NAME, SLOT_BYTES, read_marker
 from nodes.storage.log import LOG_NAME, DiskError, NodeLog
-from nodes.storage.note import NOTE_NAME, SLOT_BYTES, read_note
 from tests.support.damage import LOG_DAMAGE, flip, hide_replica
 from tests.support.log import Log
 
@@ -74,36 +74,36 @@ def test_the_machine_ends_the_amnesia(killed: Path) -> None:
 
 
 @pytest.mark.parametrize("at", [*range(0, 32, 4), 20_000])
-def test_a_damaged_wal_is_amnesia_without_a_note(killed: Path, at: int) -> None:
-    (killed / NOTE_NAME).unlink()
+def test_a_damaged_wal_is_amnesia_without_a_marker(killed: Path, at: int) -> None:
+    (killed / MARKER_NAME).unlink()
     flip(killed / f"{LOG_NAME}-wal", at + 1)
     assert [[*amnesia_of(killed)], [*amnesia_of(killed)]] == [["g1"], ["g1"]]
 
 
-@pytest.mark.parametrize("has_note", [True, False])
-def test_a_hidden_promise_is_damage(killed: Path, has_note: bool) -> None:
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_a_hidden_promise_is_damage(killed: Path, has_marker: bool) -> None:
     hide_replica(killed)
-    if not has_note:
-        (killed / NOTE_NAME).unlink()
+    if not has_marker:
+        (killed / MARKER_NAME).unlink()
     for _ in range(2):
         with pytest.raises(DiskError, match="is damaged"):
             amnesia_of(killed)
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\xff" * 100, bytes(2 * SLOT_BYTES)], ids=lambda c: str(c)[:12])
-def test_a_missing_or_unreadable_note_is_no_amnesia(killed: Path, content: bytes | None) -> None:
-    (killed / NOTE_NAME).unlink()
+def test_a_missing_or_unreadable_marker_is_no_amnesia(killed: Path, content: bytes | None) -> None:
+    (killed / MARKER_NAME).unlink()
     if content is not None:
-        (killed / NOTE_NAME).write_bytes(content)
+        (killed / MARKER_NAME).write_bytes(content)
     assert amnesia_of(killed) == {}
 
 
 @pytest.mark.parametrize("slot", [0, SLOT_BYTES])
 def test_a_torn_slot_leaves_the_other(killed: Path, slot: int) -> None:
-    flip(killed / NOTE_NAME, slot + 12)
-    note = read_note(killed)
-    assert note is not None
-    assert note.ends["g1"].last >= (1, 20)
+    flip(killed / MARKER_NAME, slot + 12)
+    marker = read_marker(killed)
+    assert marker is not None
+    assert marker.ends["g1"].last >= (1, 20)
 
 
 @pytest.mark.parametrize(
@@ -116,12 +116,12 @@ def test_a_torn_slot_leaves_the_other(killed: Path, slot: int) -> None:
     ],
     ids=["truncated", "emptied", "deleted", "set aside"],
 )
-def test_a_log_that_shrinks_is_no_amnesia_even_if_its_note_is_late(tmp_path: Path, append: Append) -> None:
+def test_a_log_that_shrinks_is_no_amnesia_even_if_its_marker_is_late(tmp_path: Path, append: Append) -> None:
     written = Written(tmp_path / "data")
     with closing(written.log):
-        late = (tmp_path / "data" / NOTE_NAME).read_bytes()
+        late = (tmp_path / "data" / MARKER_NAME).read_bytes()
         written.commit(append)
-        (written.killed("late") / NOTE_NAME).write_bytes(late)
+        (written.killed("late") / MARKER_NAME).write_bytes(late)
         assert [amnesia_of(tmp_path / "late"), amnesia_of(written.killed())] == [{}, {}]
 
 
@@ -141,16 +141,16 @@ def test_a_forgotten_promise_is_amnesia(tmp_path: Path) -> None:
     with closing(written.log):
         before = written.killed()
         written.commit(Append(0, [], [ReplicaRow("g1", 2, "b", 0, {})]))
-        shutil.copy(tmp_path / "data" / NOTE_NAME, before)
+        shutil.copy(tmp_path / "data" / MARKER_NAME, before)
     assert amnesia_of(before) == {"g1": END}
 
 
-def test_the_previous_format_has_no_note_and_refuses_a_damaged_wal_every_time(tmp_path: Path) -> None:
+def test_the_previous_format_has_no_marker_and_refuses_a_damaged_wal_every_time(tmp_path: Path) -> None:
     """The previous release may still use the directory, and its coordinators know no amnesia."""
     written = Written(tmp_path / "data", AMNESIA_FORMAT - 1)
     with closing(written.log):
         killed = written.killed()
-    assert not (killed / NOTE_NAME).exists()
+    assert not (killed / MARKER_NAME).exists()
     LOG_DAMAGE["bit in the WAL's header"](killed)
     for _ in range(2):
         with pytest.raises(DiskError, match="is damaged"):
