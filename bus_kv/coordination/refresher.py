@@ -4,7 +4,7 @@
       |-------------|-------|-------|-------|-------|-------|-------|----------|-------|
       0            0.25                                                       0.9      1 TTL
 
-`sent` is the time at which the newest successful round of refreshes was sent. The server extended the TTL later than that (L3).
+`sent` is when the newest successful round of refreshes was sent. The server extended the TTL after that (L3).
 """
 
 from __future__ import annotations
@@ -120,9 +120,8 @@ class Refresher:
         puts = [Write(b.PUT, key, value, condition, self._ttl_ms) for key, value in values.items()]
         self._writing = {*values}
         # This is a round too. Another one would lack the new keys, so it waits unless it is urgent.
-        self._due_ns = max(
-            self._due_ns, min(self._after(sent_ns, RETRY), self._after(self._sent_ns, 2 * self._interval))
-        )
+        urgent_ns = self._after(self._sent_ns, 2 * self._interval)
+        self._due_ns = max(self._due_ns, min(self._after(sent_ns, RETRY), urgent_ns))
         outcomes = await self._send(puts, self._interval * self._phase)
         self._writing = set()
         for key, outcome in zip(values, outcomes, strict=True):

@@ -102,7 +102,7 @@ async def run_server(
     *background: Coroutine[None, None, None],
     leaves_after_failure: bool = False,
 ) -> None:
-    """Run the driver and the `background` tasks until `stop` is set or the machine halts. Then run the driver during `leave`.
+    """Run the driver and `background` until `stop` is set or the machine halts. Then run the driver during `leave`.
 
     Raises ProcessError if the machine has halted with an error.
     """

@@ -33,7 +33,7 @@ var (
 
 // Lock is a held lock. It keeps itself alive until Unlock, and is safe for concurrent use.
 type Lock struct {
-	refresher    *refresher
+	refresher *refresher
 	token     uint64
 	contender *contender
 }

@@ -179,9 +179,7 @@ class Operations:
     def on_change(self, old: ShardMap, new: ShardMap, now_ns: int, sent_ns: int) -> Iterator[OperationRecord]:
         """Yield the splits and merges in a compare-and-set of this coordinator. They take no other step."""
         done: list[tuple[OperationKind, str, str]]
-        done = [
-            ("merge", id, survivor) for id, survivor in new.merged.items() if id in old.shards and id not in new.shards
-        ]
+        done = [("merge", id, into) for id, into in new.merged.items() if id in old.shards and id not in new.shards]
         for id, shard in changed_records(old.shards, new.shards).items():
             whole = old.shard_at(shard.keyspace, shard.start) if id not in old.shards else None
             if whole is not None and shard.state is ShardState.OK:

@@ -302,11 +302,9 @@ class Gateway(Router[Caller]):
 
         A batch at ALL may wait for the slowest member, so nothing gathers behind it.
         """
-        count = len(queue.waiting.keys)
+        count, route = len(queue.waiting.keys), queue.route
         is_gathering = (queue.on_time or count < queue.awaited) and now_ns < queue.late_ns
-        return (
-            0 if is_gathering and queue.route.kind in (WRITES, NAMED_WRITES) and queue.route.level != "all" else count
-        )
+        return 0 if is_gathering and route.kind in (WRITES, NAMED_WRITES) and route.level != "all" else count
 
     def _delay_next_batch(self, queue: SendQueue[Caller], answered: PendingBatch[Caller]) -> None:
         """Let the callers of a large batch join the next one, because most of them write again at once.

@@ -50,7 +50,7 @@ PAGE_BYTES = 6 * KEY_BYTES_MAX
 
 
 class _Source(NamedTuple):
-    """The subranges of one group. Those of a moving shard are a source of their own, which `recipient` may have by now."""
+    """The subranges of one group. Those of a moving shard are a separate source, which `recipient` may have by now."""
 
     group: str
     recipient: str

@@ -35,6 +35,7 @@ from nodes.memory import Budget
 from nodes.replica import Replica
 from nodes.replication.local_log import NOT_PRIMARY
 
+ChunkReply = Reply[SnapshotChunk | Trimmed]
 Replace = Callable[[Replica, Watermark, Clients, int], Replica]
 """`Membership.replace`."""
 
@@ -118,7 +119,7 @@ class Snapshots(TimedComponent):
 
     # ---- the primary reads it ----
 
-    def on_request(self, request: FetchChunk, reply: Reply[SnapshotChunk | Trimmed]) -> None:
+    def on_request(self, request: FetchChunk, reply: ChunkReply) -> None:
         node, detached, attempt = self._node, request.part, (request.epoch, request.nonce)
         replica = node.replicas.use_primary(request.group)
         is_same_disk = request.incarnation == node.config.incarnation
@@ -135,12 +136,7 @@ class Snapshots(TimedComponent):
         node.query_disk(query, lambda read: self._send_chunk(replica, detached, mark, reply, read))
 
     def _send_chunk(
-        self,
-        replica: Replica,
-        detached: str,
-        mark: Watermark,
-        reply: Reply[SnapshotChunk | Trimmed],
-        read: StateChunk | Failed,
+        self, replica: Replica, detached: str, mark: Watermark, reply: ChunkReply, read: StateChunk | Failed
     ) -> None:
         detached_ranges = self._node.detached_ranges
         if detached and detached not in detached_ranges:

@@ -64,11 +64,10 @@ class SqlSource(TimedComponent):
         deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
         self.timers.start(id, deadline_ns)
+        tokens = Ranges.of([request.settled])
         for replica in replicas:
             confirm, fail = partial(self._confirm, read, replica), partial(self._on_confirmed, read, replica)
-            replica.store.blocked_reads.when_resolved(
-                Ranges.of([request.settled]), "quorum", deadline_ns, confirm, fail
-            )
+            replica.store.blocked_reads.when_resolved(tokens, "quorum", deadline_ns, confirm, fail)
 
     def _confirm(self, read: _Beginning, replica: Replica) -> None:
         """Make sure that no later epoch has begun (R5)."""

@@ -382,7 +382,7 @@ class NodeLog:
             raise DiskError(f"the log {self.path} cannot be read: {error.strerror}") from None
 
     def _check_end(self, is_wal_damaged: bool) -> None:
-        """Compare the log with its end marker, and record any amnesia before a write or a new end marker deletes the evidence."""
+        """Compare the log with its end marker, and record amnesia before a write or a new marker hides the evidence."""
         meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
         marker = read_marker(self.path.parent)
         try:

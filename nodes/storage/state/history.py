@@ -1,6 +1,6 @@
 """Finds the versions of one key without reading the whole oplog.
 
-The oplog is in the order of time. `key_lots` lists the segments in which each key hash occurs. It is appended in runs that
+The oplog is in time order. `key_lots` lists the segments in which each key hash occurs. It is appended in runs that
 are sorted by hash, so DuckDB's zone maps lead to one row group of each run. The newest segments are not listed yet.
 """
 
@@ -58,7 +58,7 @@ def read_history(db: DuckDBPyConnection, file: StateFile, tablespace: int, query
 
 
 def _segments_with(db: DuckDBPyConnection, has_hash: str) -> Iterator[str]:
-    """Yield conditions for the segments that may have a key, newest first. A key's versions ascend with its segments."""
+    """Yield conditions for the segments that may have a key, newest first. A key's versions ascend with them."""
     listed, count = _listed_segment(db), SEGMENTS_AT_FIRST
     yield f"lot > {listed}"
     statement = f"SELECT lot FROM state.key_lots WHERE {has_hash} ORDER BY lot DESC"

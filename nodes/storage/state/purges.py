@@ -44,9 +44,7 @@ If retention has deleted later history, the purge may have been part of it."""
 def add_tombstones(db: DuckDBPyConnection, row_sets: Sequence[RowSet], batches: Sequence[LoggedBatch]) -> None:
     """Add the tombstones of a flush, in its transaction."""
     purges = dict([purge for logged in batches if PURGE in logged.batch.kinds for purge in purges_in(logged)])
-    rows = [
-        (s.tablespace, key, *version, False) for key, version in purges.items() for s in row_sets if s.reach.has(key)
-    ]
+    rows = [(s.tablespace, key, *at, False) for key, at in purges.items() for s in row_sets if s.reach.has(key)]
     if rows:
         db.from_arrow(pa.table([*zip(*rows, strict=True)], [*"abcde"])).insert_into("state.purges")
 

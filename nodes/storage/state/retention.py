@@ -171,7 +171,7 @@ def _shorten(file: StateFile, keep_ms: int, tokens: Ranges, done: int, db: DuckD
     """Delete old rows of these tokens from the segments after `done`. Return the new `done`, and whether to go on now.
 
     `done` passes the segments that are old as a whole, or each pass would read the keys of all old rows. A step takes a
-    limited number of them. The last step also searches the later segments, because a chunk's segment has rows of any age.
+    limited number of them. The last step also searches the later segments, because a chunk's has rows of any age.
     """
     is_old = f"time_ms < {_now_ms(file) - keep_ms} AND NOT {_is_loading(file)}"
     later = f"FROM state.lots WHERE lot > {done}"
@@ -202,7 +202,7 @@ def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:
 
 
 def _delete_duplicates(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
-    """Delete a former owner's requests that all its successors also have elsewhere. Snapshots create such duplicates."""
+    """Delete a former owner's requests that all its successors also have elsewhere. Snapshots create such copies."""
     is_same = " AND ".join([f"other.{column} = requests.{column}" for column in REQUEST_KEY])
     elsewhere = [
         f"EXISTS (FROM state.requests AS other WHERE {is_same} AND owner <> {number} AND {successor.own_requests})"

@@ -102,7 +102,7 @@ Read = TypeVar("Read", bound=disk.PointQuery | disk.ScanStep | disk.Sql)
 
 @dataclass(slots=True)
 class _BackgroundTask:
-    """A task of maintenance. `step` does a part of it in one transaction, and returns whether more is left."""
+    """`step` does some of the work in one transaction, and returns whether more is left."""
 
     name: str
     step: Callable[[], bool]
@@ -416,7 +416,7 @@ class StateStore:
         return disk.Flushed(file.marks[group], file.marks[detached] if flush.gives else None, clients)
 
     def _prepare(self, flush: disk.Flush) -> None:
-        """Read the clients of a detached range that the flush takes, and assign a tablespace to its other new ranges."""
+        """Read the clients of a detached range that the flush takes, and give its other new ranges a tablespace."""
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:

@@ -200,7 +200,7 @@ class Cluster:
         ends = stored.ends if stored and stored.incarnation == disk.incarnation else {}
         old_map = from_document(image.map)
         is_in_store = any(
-            image.note.ends.get(id, NO_END) < end and not old_map.has_deleted(id, end.promised)
+            image.marker.ends.get(id, NO_END) < end and not old_map.has_deleted(id, end.promised)
             for id, end in ends.items()
         )
         if not (is_in_store if is_whole_disk else disk.is_marker_beyond(image)):

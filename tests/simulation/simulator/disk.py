@@ -108,7 +108,7 @@ class Disk:
         return self._marker.is_beyond(image.marker)
 
     def put_back(self, image: Image, is_whole_disk: bool) -> None:
-        """Replace the log by an older one. Without `is_whole_disk` the end marker stays, and the state too if it can."""
+        """Replace the log by an older one. Without `is_whole_disk` the marker stays, and the state too if it can."""
         self.entries, self.discarded, self.replicas, self.map, self.amnesia, marker, state = image
         self._generation, self.is_older_image, self.has_forgotten = marker.generation, is_whole_disk, True
         if is_whole_disk:

@@ -311,7 +311,7 @@ def test_shards_that_arrive_by_snapshots_share_few_tables() -> None:
     for n in range(300):
         ranges = Ranges(tokens(b"%03d" % n, b"%03d" % (n + 1)))
         layout = layout.cleared("g2")
-        layout = layout.gained("g2", layout.space_for("g2", ranges, is_urgent=False), ranges)
+        layout = layout.gained("g2", layout.tablespace_for("g2", ranges, is_urgent=False), ranges)
         layout = layout.given("g2", ranges, "1/1", (n, 1)).taken("g1", "1/1", (n, 1)).dropped("g2")
     assert len(layout.owned) == 2
 
