@@ -71,7 +71,7 @@ class Step(NamedTuple):
     - RESOLVE, at a participant: release the attempt's first intent, and apply its writes if `commit`.
     - FORGET, at the deciding group: all intents are resolved, so drop the COMMITTED step.
 
-    The log stores the fields by position, so their order must not change. The stored names are older than these.
+    The log stores the fields by position, so their order must not change. It stores PREPARE as "hold", and so on.
     """
 
     kind: str

@@ -221,7 +221,7 @@ class Flusher:
         assert not isinstance(flushed, Failed), "the disk retries a flush until it succeeds"
         self._busy = False
         self.mark = mark = flushed.mark
-        assert mark.last == flush.mark.last, "F1: the state is the log up to the mark"
+        assert mark.last == flush.mark.last, "F1: the state is the log up to the watermark"
         if flush.lost or flush.takes or flush.recount or flush.imports:
             self._correct_sizes(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
         self.bytes -= flush.size

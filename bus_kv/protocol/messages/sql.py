@@ -24,7 +24,7 @@ class SqlBegin(NodeRequest[SqlBegun], tag="sql_begin", kw_only=True):
     read: Text
     """The secret id of the read transaction."""
     settled: tuple[bytes, bytes]
-    """The transactions that lock these tokens for writing must be resolved first."""
+    """The transactions that lock these tokens for writing must be resolved ("settled") first."""
     lifetime_ms: Count
     trace: TraceContext | None = None
     groups: Annotated[list[Id], Meta(min_length=1)]

@@ -65,11 +65,11 @@ async def _send(db: Client, keyspace: str, rows: Any) -> None:
         # A group takes only the keys of one of its ranges. With many ranges, a full chunk would mostly be wasted.
         chunk = rows[done : min(end, done + 2 * count, done + CHUNK_ROWS_MAX)]
         fields = given(keyspace=keyspace, start=chunk["key"][0].as_py(), rows=encode_chunk(chunk))
-        count = (await IMPORT.send(partial(patiently, db.call), fields))["imported"]
+        count = (await IMPORT.send(partial(with_retries, db.call), fields))["imported"]
         done += count
 
 
-async def patiently(call: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
+async def with_retries(call: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
     """Repeat a call that may be executed twice, for up to RETRY_FOR_S. Raises BusKVError."""
     deadline_s = time.monotonic() + RETRY_FOR_S
     while True:

@@ -17,7 +17,7 @@ from bus_kv.coordination.lock import PAUSED, PREFIX
 from bus_kv.errors import BusKVError, NoShard, PreconditionFailed, QuotaExceeded, from_body
 from bus_kv.knobs import TTL_MS_MAX
 from bus_kv.protocol.batch import as_version
-from bus_kv.tools.backup.fill import patiently
+from bus_kv.tools.backup.fill import with_retries
 
 PAUSE_MS = 60_000
 """How long a restore that has died delays the locks of its keyspaces."""
@@ -36,13 +36,13 @@ def without_holders(records: Any) -> Any:
 async def locks_carried(db: Client, staged: Mapping[str, str]) -> AsyncIterator[None]:
     """Pause the locks of keyspaces, and copy their holders to the staged ones that the block renames (L8)."""
     existing = (await db.map()).keyspaces
-    count = partial(patiently, db.count, prefix=PREFIX, consistency="quorum")
+    count = partial(with_retries, db.count, prefix=PREFIX, consistency="quorum")
     used = [name for name in staged if name in existing and await count(keyspace=name)]
 
     async def pause() -> None:
         for name in used:
             with suppress(NoShard, QuotaExceeded):  # these refuse locks too
-                await patiently(db.put, PAUSED, "", ttl_ms=PAUSE_MS, consistency="quorum", keyspace=name)
+                await with_retries(db.put, PAUSED, "", ttl_ms=PAUSE_MS, consistency="quorum", keyspace=name)
 
     try:
         await pause()
@@ -51,7 +51,7 @@ async def locks_carried(db: Client, staged: Mapping[str, str]) -> AsyncIterator[
             holders = [entry async for entry in entries if entry.key.endswith(b"/holder")]
             for at in range(0, len(holders), IN_FLIGHT_MAX):
                 some = holders[at : at + IN_FLIGHT_MAX]
-                await asyncio.gather(*[patiently(_carry, db, holder, name, staged[name]) for holder in some])
+                await asyncio.gather(*[with_retries(_carry, db, holder, name, staged[name]) for holder in some])
                 await pause()
         yield
     except BusKVError as error:

@@ -14,7 +14,7 @@ from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS
 from bus_kv.protocol.watch import Cursor
-from bus_kv.tools.backup.fill import fill, importable, patiently
+from bus_kv.tools.backup.fill import fill, importable, with_retries
 from bus_kv.tools.backup.folder import Folder, Manifest
 from bus_kv.tools.backup.locks import locks_carried, without_holders
 from bus_kv.tools.backup.state import chains, state
@@ -88,7 +88,7 @@ async def restore(
             finally:
                 reading.cancel()
         for filled in staged.values():  # a count waits for the index, which a renamed keyspace should have
-            await patiently(db.count, keyspace=filled.result(), consistency="quorum")
+            await with_retries(db.count, keyspace=filled.result(), consistency="quorum")
         replaced = await _replaceable(db, names.values(), replace)
         async with locks_carried(db, {target: staged[name].result() for name, target in names.items()}):
             is_renaming = True

@@ -89,7 +89,7 @@ def _named_calls(logs: Logs, calls: list[Call]) -> Iterator[Call]:
         # A gateway skips ranges that its map lacks. It may not know yet that a range was created again.
         if call.is_left_out and logs.deleted.has(logs.cluster.token_of(call.key, call.keyspace)):
             continue
-        # A key that is deleted with its shard while it is held drops out of its transaction.
+        # A key that is deleted with its shard while it is locked drops out of its transaction.
         if call.identity and (call.identity[0], call.keyspace, call.key) in lost_keys:
             call = replace(call, is_atomic=False, is_remote=False)
         if call.prefix is None:

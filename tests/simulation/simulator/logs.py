@@ -144,7 +144,7 @@ class Replay:
         self.ranges = self.claimed = NO_TOKENS
         """The tokens that the group owns; `claimed` also includes those that it deleted."""
         self._expiring: dict[bytes, tuple[Version, int]] = {}
-        self._held = LockTable()
+        self._locks = LockTable()
         self._ranges_version = self._time_ms = 0
 
     def follow(self, row: EntryRow) -> None:
@@ -163,12 +163,12 @@ class Replay:
                 self._logs.written[operation.version] = operation
             self._check_expiries(logged, committed_ns)
             self._follow_refreshes(logged, (entry.epoch, entry.last))
-            self._held.follow(logged)
+            self._locks.follow(logged)
         self._pass_time(committed_ns)
 
     def _pass_time(self, committed_ns: int) -> None:
         for key, (version, expires_at) in self._expiring.items():
-            if expires_at <= self._time_ms and not self._held.is_locked(key):
+            if expires_at <= self._time_ms and not self._locks.is_locked(key):
                 self._ended.setdefault(version, committed_ns)
 
     def _change_ranges(self, entry: LogEntry, committed_ns: int) -> None:
@@ -190,10 +190,10 @@ class Replay:
         self._logs.check_free(self, change.gain)
         self.ranges, self.claimed = (self.ranges - lost) | change.gain, self.claimed | change.gain
         self._expiring = {key: own for key, own in self._expiring.items() if not lost.has(key)}
-        self._held = LockTable(without(self._held.encode(), lost))
+        self._locks = LockTable(without(self._locks.encode(), lost))
 
     def _losses(self, lost: Ranges, version: Version) -> list[Logged]:
-        batches = [batch for _, batch in self._held.intents.values()]
+        batches = [batch for _, batch in self._locks.intents.values()]
         held = [pair for batch in batches for pair in zip(batch.keys, batch.values, strict=False)]
         loss = Logged(version, "loss", b"", None)
         return [
@@ -226,7 +226,7 @@ class Replay:
                     if not (is_due or version in self._ended):
                         raise Violation(f"R5: {version} of {key!r} has expired before its end")
                     self._ended.setdefault(version, committed_ns)
-                elif (is_due and not self._held.is_locked(key)) or version in self._ended:
+                elif (is_due and not self._locks.is_locked(key)) or version in self._ended:
                     raise Violation(f"R5: {key!r} was written, and {version} has no EXPIRE")
             if record is not None and record[3] is not None:
                 self._expiring[key] = (record[1], record[2]), record[3]
@@ -239,7 +239,7 @@ class Replay:
             self._logs.written[version].refreshes.append((position, at_ms))
             current, expires_at = self._expiring.get(key, (None, 0))
             if current == version:
-                if version in self._ended or (expires_at <= logged.time_ms and not self._held.is_locked(key)):
+                if version in self._ended or (expires_at <= logged.time_ms and not self._locks.is_locked(key)):
                     raise Violation(f"R14: {version} of {key!r} was refreshed after its end")
                 self._expiring[key] = version, max(expires_at, at_ms)
 
