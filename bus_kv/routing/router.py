@@ -48,7 +48,7 @@ from bus_kv.routing.pending import (
     Route,
     SendQueue,
     Slot,
-    split_by_deadline,
+    split_expired,
 )
 from bus_kv.subjects import REFRESHES, Subjects
 
@@ -491,7 +491,7 @@ class Router(Generic[H]):
         pending.to_any_replica = pending.at_one
         pending.by_shard = isinstance(failure, WrongShard) and pending.attempts > 1
         retry_ns = now_ns + pending.pause_ns(failure, self._knobs)
-        expired, others = split_by_deadline(pending.deadlines_ns, retry_ns)
+        expired, others = split_expired(pending.deadlines_ns, retry_ns)
         if (
             not failure.retriable
             or not others
