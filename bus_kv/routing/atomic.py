@@ -115,7 +115,7 @@ def _on_results(on_done: OnDone, offset: int, reads: int | None, results: list[O
         on_done({"results": results[offset:]})
         return
     if failure is not None:
-        is_refused = isinstance(failure, PreconditionFailed)
+        is_refused = isinstance(failure, PreconditionFailed) and failure.is_final
         on_done(Conflict(failure.message) if is_refused else failure)
         return
     on_done(committed(results[offset:], reads or 0))

@@ -31,7 +31,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import LoggedBatch, applied_count
 from bus_kv.protocol.operations import COMMANDS, RETURNS_VALUE, Command, Content, kinds_where
-from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.transactions import (
     ABORTED_BY_CONFLICT,
     ABORTED_BY_QUOTA,
@@ -344,7 +344,8 @@ class Evaluator:
             if kind in COMMANDS:  # a result above the limit is refused, and a refused command keeps its argument
                 bound = COMMANDS[kind].result_bytes_max(0 if record is None else len(record[0]), size)
                 size = max(size, min(bound, self._sizes.value))
-            self._log_room -= b.operation_bytes(key, None) + size + (b.CLIENT_BYTES if i and self.batch.clients else 0)
+            self._log_room -= b.operation_bytes(key_in(key), None) + size
+            self._log_room -= b.CLIENT_BYTES if i and self.batch.clients else 0
             if self._log_room < 0 or (record is not None and type(record[0]) is Unread):
                 return False
             returned_bytes = size if kind in RETURNS_VALUE else 0
