@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import count
 
-from bus_kv.core.counters import Dropped
+from bus_kv.core.effects import Effects
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Effect, StoreCas, Stored, StoreGet, StoreStepDown, Warn
+from bus_kv.core.machine import StoreCas, Stored, StoreGet, StoreStepDown
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
-from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.messages.base import NodeRequest, R, Reply
 from bus_kv.protocol.shard_map import ShardMap
@@ -48,20 +46,11 @@ class CoordinatorContext:
         self.map_is_stale = False
         """Whether the map must be read again before it is changed."""
         self.view = ClusterView(clocks=Clocks(knobs.clock_skew_max_ms), loads=Loads(knobs.load_window_s), knobs=knobs)
-        self.effects: list[Effect] = []
+        self.effects = Effects()
         self.timers: Timers[Callable[[], None]] = Timers()
-        self.dropped = Dropped()
         self.store_calls: dict[int, Callable[[Stored], None]] = {}
-        self.next_correlation = count(1).__next__
         # Clients do not contact a primary that is still opening, so they would not report that it is unreachable.
-        self.calls = NodeCalls(self, config.subjects, FORGET_AFTER_NS, on_unreachable)
-
-    def add_effect(self, *effects: Effect) -> None:
-        self.effects += effects
-
-    def drop(self, kind: str, error: BusKVError) -> None:
-        """Count an invalid message."""
-        self.effects += self.dropped.note(kind, error)
+        self.calls = NodeCalls(lambda: self.now_ns, self.effects, config.subjects, FORGET_AFTER_NS, on_unreachable)
 
     def note_store(self, key: str, failure: str | None) -> None:
         """Record why the store refuses a key, or None if it works. Log each new reason."""
@@ -69,13 +58,13 @@ class CoordinatorContext:
         if failure is not None:
             self.view.store_failures[key] = failure
         if failure not in (None, before):
-            self.add_effect(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
+            self.effects.warn(f"cannot use {key!r} in the store of the shard map: {failure}")
 
     def ask_store(self, request: StoreGet | StoreCas | StoreStepDown, on_done: Callable[[Stored], None]) -> None:
         """Send a request to the store under a new correlation. The store's driver always reports an outcome."""
-        request.correlation = self.next_correlation()
+        request.correlation = self.effects.next_correlation()
         self.store_calls[request.correlation] = on_done
-        self.add_effect(request)
+        self.effects.append(request)
 
     def query(self, node: str, request: NodeRequest[R], on_done: Reply[R]) -> None:
         """Send a request once. `on_done` gets the reply, or NO_ANSWER: after a timeout, or soon if the node is down."""

@@ -64,7 +64,7 @@ class CoordinatorMachine:
         self._context = context = CoordinatorContext(config, knobs, lambda node: self._monitor.poll(node))
         self._view = view = context.view
         nonce = config.nonce()
-        self.dropped = context.dropped
+        self.dropped = context.effects.dropped
         self.endpoint = Endpoint()
         self._coordinators = Coordinators(context)
         self.lease = Lease(context, nonce, self._coordinators.heard_ns)
@@ -146,7 +146,7 @@ class CoordinatorMachine:
             self._on_event(event)
         except UnusableFormat as error:
             self.lease.release()  # this coordinator writes no map any more (V4)
-            self._context.add_effect(Halt(1, str(error)))
+            self._context.effects.append(Halt(1, str(error)))
 
     def _on_event(self, event: Event) -> None:
         match event:
@@ -155,7 +155,7 @@ class CoordinatorMachine:
                 try:
                     self._on_message(event)
                 except MalformedRequest as error:
-                    self._context.drop(event.channel, error)
+                    self._context.effects.drop(event.channel, error)
             case Responded():
                 self._is_dirty = True
                 self._context.calls.on_responded(event)
@@ -230,7 +230,8 @@ class CoordinatorMachine:
             self._reconcile()
             self._send_orders()
         self._admin.check(self.map, now_ns)
-        effects, self._context.effects = self._context.effects, []
+        effects = self._context.effects.copy()
+        self._context.effects.clear()
         return Ready(effects)
 
     # ---- write the next map, act on it, announce it ----
@@ -262,15 +263,15 @@ class CoordinatorMachine:
         if wanted is not self.map:
             self._wanted = wanted
             self._wanted_document = document = to_document(wanted)
-            self._send(StoreCas(context.next_correlation(), MAP_KEY, self._revision, document))
+            self._send(StoreCas(context.effects.next_correlation(), MAP_KEY, self._revision, document))
 
     def _read_map(self) -> None:
-        self._send(StoreGet(self._context.next_correlation(), MAP_KEY))
+        self._send(StoreGet(self._context.effects.next_correlation(), MAP_KEY))
 
     def _send(self, request: StoreGet | StoreCas) -> None:
         context, timeout_ns = self._context, self.knobs.store_timeout_ms * MILLISECOND_NS
         self._store_pending, self._store_sent_ns = request.correlation, context.now_ns
-        context.add_effect(request)
+        context.effects.append(request)
         context.timers.start("store", context.now_ns + timeout_ns, self._read_map)
 
     def _on_stored(self, stored: Stored) -> None:
@@ -337,7 +338,7 @@ class CoordinatorMachine:
         if len(body) > Sizes(self._coordinators.max_payload_bytes).message:
             # Listeners see a gap in the versions and read the whole map.
             body = encode_json(delta(new, new))
-        self._context.add_effect(Publish(self.config.subjects.map_event, body))
+        self._context.effects.append(Publish(self.config.subjects.map_event, body))
         self._reporter.on_map_change(old, new)
 
     def _on_heartbeat(self, beat: Heartbeat) -> None:
@@ -418,7 +419,7 @@ class CoordinatorMachine:
         failure = result if isinstance(result, BusKVError) else None
         self.endpoint.record(self._context.now_ns - began_ns, failure)
         body = encode_body(codec_of(request.body), result.to_body() if isinstance(result, BusKVError) else result)
-        self._context.add_effect(Publish(request.reply, body, failure_headers(failure) if failure else None))
+        self._context.effects.append(Publish(request.reply, body, failure_headers(failure) if failure else None))
 
 
 # ---- the next map: pure functions ----

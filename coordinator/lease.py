@@ -74,7 +74,7 @@ class Lease:
         if holder != self._holder:
             self._holder = holder
             name = "this one" if self.active else holder[:64] or "none"
-            self._context.add_effect(Note(f"the active coordinator is {name}"))
+            self._context.effects.append(Note(f"the active coordinator is {name}"))
 
     def why_not_ready(self, now_ns: int) -> list[str]:
         """Return why this coordinator could not be the active one. A standby is ready too."""
@@ -86,7 +86,7 @@ class Lease:
         """Let a standby take over at once."""
         if self.active:
             self.active = False
-            self._store(self._context.next_correlation(), holder="")
+            self._store(self._context.effects.next_correlation(), holder="")
 
     def release_to(self, successor: str, on_released: Callable[[], None]) -> None:
         """Release the lease for one standby. If that does not take it within `lease_s`, any coordinator may."""
@@ -99,14 +99,14 @@ class Lease:
 
     def _store(self, correlation: int, holder: str) -> None:
         record = {"holder": holder, "nonce": self._nonce, "count": self._renewals}
-        self._context.add_effect(StoreCas(correlation, KEY, self._last.revision, record))
+        self._context.effects.append(StoreCas(correlation, KEY, self._last.revision, record))
 
     def _send(self, *, is_write: bool) -> None:
         context = self._context
-        self.pending = context.next_correlation()
+        self.pending = context.effects.next_correlation()
         self.deadline_ns = context.now_ns + self._lease_ns // 3
         if is_write:
             self._renewals += 1
             self._store(self.pending, context.config.id)
         else:
-            context.add_effect(StoreGet(self.pending, KEY))
+            context.effects.append(StoreGet(self.pending, KEY))

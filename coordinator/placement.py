@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from bus_kv.core.machine import Note, Stored, StoreStepDown, Warn
+from bus_kv.core.machine import Note, Stored, StoreStepDown
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.messages.heartbeat import machine_name
 from bus_kv.protocol.shard_map import GroupState, ShardMap
@@ -67,17 +67,17 @@ class Placement:
         if is_stream_due:
             self._stream.on_tried(now_ns)
             self._is_moving_stream = True
-            context.add_effect(Note(f"moving the leader of the map's stream to {server}, away from the primaries"))
+            context.effects.append(Note(f"moving the leader of the map's stream to {server}, away from the primaries"))
             context.ask_store(StoreStepDown(0, server), self._on_stepped_down)
         elif is_coordinator_due and view.requests == OperatorRequests():
             self._coordinator.on_tried(now_ns)
-            context.add_effect(Note(f"handing the lease to coordinator {standby}, away from the primaries"))
+            context.effects.append(Note(f"handing the lease to coordinator {standby}, away from the primaries"))
             self._lease.release_to(standby, lambda: self._coordinators.beat(successor=standby))
 
     def _on_stepped_down(self, stored: Stored) -> None:
         view, self._is_moving_stream = self._context.view, False
         if stored.failure not in (None, view.step_down_failure):
-            self._context.add_effect(Warn(f"cannot move the leader of the map's stream: {stored.failure}"))
+            self._context.effects.warn(f"cannot move the leader of the map's stream: {stored.failure}")
         view.step_down_failure = stored.failure
         if stored.failure is None and view.store_servers is not None:
             view.store_servers.leader = ""  # unknown until the next renewal of the lease

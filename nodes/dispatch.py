@@ -11,15 +11,25 @@ from functools import partial
 from typing import assert_never
 
 from bus_kv.core.disk import LogRead
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Publish, Received
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import replication
-from bus_kv.protocol.messages.base import FetchPiece, FromReplica, Message, Refused, Reply, decode, to_wire
+from bus_kv.protocol.messages.base import (
+    EPOCHS_AHEAD_MAX,
+    FetchPiece,
+    FromReplica,
+    Message,
+    Refused,
+    Reply,
+    decode,
+    to_wire,
+)
 from bus_kv.protocol.messages.cut import Drain, Resume, Stop
 from bus_kv.protocol.messages.failover import Activate, Open, Seal
-from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE
+from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE, Heartbeat
 from bus_kv.protocol.messages.inbox import TO_NODE, Hello, Present, ToNode
 from bus_kv.protocol.messages.recovery import Copies, Copy, ListCopies, Remember, Remembered
 from bus_kv.protocol.messages.replication import Fetch, Fetched, Noted, Notices, RolledBack
@@ -30,6 +40,7 @@ from bus_kv.protocol.messages.watch import AwaitChange, ReadChanges
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.shard_map import group_to_document, to_document
 from nodes.context import Context
+from nodes.disk import NodeDisk
 from nodes.groups.changes import Feeds
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Failover
@@ -37,11 +48,10 @@ from nodes.groups.handoff import Handoffs
 from nodes.groups.snapshot import Snapshots
 from nodes.groups.transport import Transport
 from nodes.kv.index import Index
-from nodes.replica import Replica
+from nodes.replica import Replica, Replicas
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import NOT_PRIMARY
 from nodes.sql.query import SqlGateway
-from nodes.status.heartbeats import heartbeat_of
 
 
 @dataclass(slots=True)
@@ -49,6 +59,9 @@ class Dispatcher:
     """Passes each message from a server to its handler. The message has its declared shape by then."""
 
     node: Context
+    effects: Effects
+    disk: NodeDisk
+    replicas: Replicas
     transport: Transport
     failover: Failover
     snapshots: Snapshots
@@ -56,25 +69,26 @@ class Dispatcher:
     sql: SqlGateway
     feeds: Feeds
     pauses: Pauses
+    heartbeat: Callable[[bool], Heartbeat]
 
     def on_message(self, message: Received) -> None:
         """Handle a message from this node's inbox."""
         if message.body in (HEARTBEAT_REQUEST, PROBE):
             if heartbeat := self.express(message):
-                self.node.add_effect(heartbeat)
+                self.effects.append(heartbeat)
             return
         try:
             self._dispatch(decode(message.body, TO_NODE), partial(self._reply, message))
         except MalformedRequest as error:
-            self.node.drop("node", error)
+            self.effects.drop("node", error)
             self._reply(message, Refused(f"not understood: {error.message}"))
 
     def _dispatch(self, request: ToNode, reply: Callable[[Message], None]) -> None:  # noqa: C901
         match request:
             case Seal() | Open() | Activate():
-                self.node.check_epoch(request.record.epoch)
+                self._check_epoch(request.record.epoch)
             case FromReplica():
-                self.node.check_epoch(request.epoch)
+                self._check_epoch(request.epoch)
         match request:
             case Notices():
                 self._on_notices(request)
@@ -119,10 +133,10 @@ class Dispatcher:
             case SqlFetchPage():
                 self.sql.results.on_page(request, reply)
             case Remember():
-                records = [group_to_document(replica.log.group) for replica in self.node.replicas.values()]
+                records = [group_to_document(replica.log.group) for replica in self.replicas.values()]
                 reply(Remembered(to_document(self.node.map), records))
             case ListCopies():
-                logs = [r.log for r in self.node.replicas.values() if r.log.last[1] or r.log.base_seq]
+                logs = [r.log for r in self.replicas.values() if r.log.last[1] or r.log.base_seq]
                 reply(Copies([Copy(log.group.id, log.epoch, log.last, log.time_ms, log.is_whole) for log in logs]))
             case Hello():
                 if request.run != self.node.config.run:
@@ -132,37 +146,43 @@ class Dispatcher:
 
     def express(self, message: Received) -> Publish | None:
         """Return the reply to a probe. The driver sends it outside a turn, so a busy node does not appear dead."""
-        node, body = self.node, message.body
-        if body not in (HEARTBEAT_REQUEST, PROBE) or not message.reply or not node.is_running:
+        body = message.body
+        if body not in (HEARTBEAT_REQUEST, PROBE) or not message.reply or not self.node.is_running:
             return None
-        replicas = node.replicas.values() if body == HEARTBEAT_REQUEST else ()
-        return Publish(message.reply, heartbeat_of(node, replicas).encode())
+        return Publish(message.reply, self.heartbeat(body == HEARTBEAT_REQUEST).encode())
 
     def _reply(self, message: Received, reply: Message) -> None:
-        body = encode_cbor({"node": self.node.config.id, **to_wire(reply)})
-        self.node.reply(message, self.transport.fitting(body))
+        body = self.transport.fitting(encode_cbor({"node": self.node.config.id, **to_wire(reply)}))
+        if message.reply:
+            self.effects.append(Publish(message.reply, body))
+
+    def _check_epoch(self, epoch: int) -> None:
+        """Raise MalformedRequest for an epoch that no coordinator can have assigned."""
+        newest = self.node.map.last_epoch
+        if epoch > newest + EPOCHS_AHEAD_MAX:
+            self.node.fetch_map()
+            raise MalformedRequest(f"epoch {epoch} is far beyond {newest}, the newest of the map")
 
     # ---- replication ----
 
     def on_replicate(self, message: Received) -> None:
         """Pass a primary's entries or keepalive to the local replica."""
-        node = self.node
-        if (replica := node.replicas.get(message.name)) is None:
+        if (replica := self.replicas.get(message.name)) is None:
             return
         if not replica.log.apply_ns:
-            node.replicas.use(replica.id)
-        node.replicas.dirty[replica.id] = replica
+            self.replicas.use(replica.id)
+        self.replicas.dirty[replica.id] = replica
         try:
             append = shaped(decode_cbor(message.body), replication.AppendEntries)
             if append.epoch != replica.log.promised[0]:
-                node.check_epoch(append.epoch)
+                self._check_epoch(append.epoch)
             replica.log.follower.on_append(append)
         except MalformedRequest as error:
-            node.drop("replicate", error)
+            self.effects.drop("replicate", error)
 
     def _on_notices(self, notices: Notices) -> None:
         """Handle the one-way messages that another node's replicas sent in one turn."""
-        node, replicas = self.node, self.node.replicas
+        node, replicas = self.node, self.replicas
         for notice in notices.items:
             if (replica := replicas.get(notice.group)) is None:
                 continue
@@ -173,7 +193,7 @@ class Dispatcher:
                 case replication.Ack():
                     has_work = log.on_acknowledgement(notice)
                 case replication.ReadIndex() if node.is_running:  # a starting node may be about to find its amnesia
-                    node.check_epoch(notice.epoch)
+                    self._check_epoch(notice.epoch)
                     has_work = log.follower.on_read_index(notice)
                 case replication.Here() if log.progress is not None:
                     log.progress.request_keepalive()
@@ -184,7 +204,7 @@ class Dispatcher:
 
     def _on_fetch(self, request: Fetch, reply: Reply[Fetched]) -> None:
         """Read log entries for a replica that is catching up."""
-        replica = self.node.replicas.try_use(request.group)
+        replica = self.replicas.try_use(request.group)
         attempt, after = (request.epoch, request.nonce), request.after
         is_same_disk = request.incarnation == self.node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
@@ -192,11 +212,11 @@ class Dispatcher:
             return
         replica.note_fetch()
         query = LogRead(replica.id, after, self.node.sizes.entry)
-        self.node.query_disk(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
+        self.disk.query(query, lambda page: reply_to_fetch(replica.log, attempt, after, reply, page))
 
     def _on_rolled_back(self, request: RolledBack, reply: Reply[Noted]) -> None:
         """Log the entries that a replica of the same epoch has discarded."""
-        replica = self.node.replicas.use_primary(request.group)
+        replica = self.replicas.use_primary(request.group)
         if replica is None or replica.log.promised != (request.epoch, request.nonce):
             reply(Refused(NOT_PRIMARY))
             return
@@ -206,7 +226,7 @@ class Dispatcher:
 
     def _on_count(self, request: CountKeys, reply: Reply[KeyCount]) -> None:
         """Count the keys of shards that are about to be deleted."""
-        replica = self.node.replicas.use_primary(request.group)
+        replica = self.replicas.use_primary(request.group)
         if replica is None:
             reply(Refused(NOT_PRIMARY))
             return
@@ -225,7 +245,7 @@ class Dispatcher:
     def _on_middle(self, request: FindMiddle, reply: Reply[Middle]) -> None:
         """Find the token that halves a shard's keys or its load."""
         start, end = request.start, request.end
-        replica = self.node.replicas.use_primary(request.group)
+        replica = self.replicas.use_primary(request.group)
         if replica is None or not replica.store.ranges.served.covers(start, end):
             reply(Refused("this replica does not serve the range"))
         elif request.by_load:

@@ -11,7 +11,6 @@ from bus_kv.runtime.driver import Driver
 from nodes.node import NodeMachine
 from nodes.replica import Replica
 from nodes.status import reports
-from nodes.status.heartbeats import heartbeat_of
 from nodes.status.readiness import amnesia_trouble
 from nodes.storage.log import NodeLog
 from nodes.storage.space import DiskSpace, SpaceMeter
@@ -24,9 +23,9 @@ from observability.metrics import common, requests, resident_bytes
 def readings(
     machine: NodeMachine, driver: Driver, log: NodeLog, state: StateStore, meter: SpaceMeter
 ) -> Iterator[Reading]:
-    yield from common(driver, machine.dropped)
-    yield from requests(machine.endpoints)
-    for attributes, durations in machine.operations.items():
+    yield from common(driver, machine.effects.dropped)
+    yield from requests(machine.requests.endpoints)
+    for attributes, durations in machine.requests.durations.items():
         yield c.OPERATION_DURATION, durations, attributes
     yield c.COMMIT_DURATION, log.commits, ()
     yield c.FLUSH_DURATION, state.flushes, ()
@@ -41,13 +40,13 @@ def readings(
     yield c.CACHE_SIZE, sum([replica.store.table.cache_bytes for replica in replicas]), ()
     for replica in replicas:
         yield from _replica(replica)
-    yield c.UNSERVED, reports.unserved_shards(machine), ()
-    yield c.MISSING, reports.missing_replicas(machine), ()
+    yield c.UNSERVED, reports.unserved_shards(machine.map), ()
+    yield c.MISSING, reports.missing_replicas(machine.map), ()
     node = machine.map.nodes.get(machine.config.id)
     yield c.CLOCK_OFFSET, (node.clock_ahead_ms if node else 0) / 1000, ()
-    yield c.DISK_STALLED, int(bool(machine.trouble)), ()
-    yield c.DISK_FAULTY, int(bool(machine.disk_fault)), ()
-    yield c.AMNESIA, int(bool(amnesia_trouble(heartbeat_of(machine, replicas), machine.map))), ()
+    yield c.DISK_STALLED, int(bool(machine.disk.trouble)), ()
+    yield c.DISK_FAULTY, int(bool(machine.disk_watch.disk_fault)), ()
+    yield c.AMNESIA, int(bool(amnesia_trouble(machine.heartbeat(), machine.map))), ()
     if space := meter.latest:
         yield c.DISK_FREE, space.free_bytes, ()
 

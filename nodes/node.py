@@ -14,10 +14,14 @@ from typing import Any
 
 from bus_kv.core import machine
 from bus_kv.core.disk import Answered, Append, EntryRow, ReplicaRow, Truncation
+from bus_kv.core.effects import Effects
+from bus_kv.core.loads import Loads
 from bus_kv.core.machine import Calls, Event, Halt, Publish, Ready, Received, Subscribe
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import NEVER_NS, Timers
+from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
-from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import shard_map
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, encode_cbor, unshaped
@@ -30,11 +34,12 @@ from bus_kv.protocol.operations import require_kinds
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.requests import DataRequest, InfoRequest, RoutedRequest, SliceRequest, SqlRequest
 from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_clusters, changed_records
-from bus_kv.protocol.status import Health
+from bus_kv.protocol.status import ClusterStats, Health
 from bus_kv.protocol.verbs import VERBS, decode_request, parse_request
 from bus_kv.protocol.watch import ChangesRequest
 from bus_kv.subjects import REFRESHES
 from nodes.context import Component, Context, NodeConfig
+from nodes.disk import NodeDisk
 from nodes.dispatch import Dispatcher
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
@@ -53,16 +58,21 @@ from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
-from nodes.replica import Replica
+from nodes.memory import Budget
+from nodes.payload import PayloadLimits
+from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
+from nodes.sql.source import SqlSource
 from nodes.status import reports
 from nodes.status.disk_watch import DiskWatch
-from nodes.status.heartbeats import Beats, HeartbeatSender, Suspicions
+from nodes.status.heartbeats import Beats, HeartbeatSender, Suspicions, report_of
 from nodes.status.map_reader import MapReader
 
 Reply = Callable[[dict[str, Any] | BusKVError], None]
 
+FORGET_AFTER_NS = 10 * SECOND_NS
+"""How long a request to another node waits for its reply."""
 VERB_OPERATIONS = 2
 """A single request counts as this many operations of a batch toward the size of a turn."""
 STRANGERS_MAX = 16
@@ -83,33 +93,60 @@ class NodeMachine(Context):
 
     def __init__(self, config: NodeConfig, knobs: Knobs) -> None:
         super().__init__(config, knobs)
-        self._map_reader = MapReader(self)
+        self.peers: Beats = {}
+        """Newest heartbeat of each other node."""
+        self.loads = Loads(knobs.load_window_s)
+        self.payload = PayloadLimits(config.max_payload_bytes)
+        self.effects = effects = Effects()
+        self.disk = disk = NodeDisk(effects)
+        self.replicas = replicas = Replicas(Budget.of(knobs), self.peers)
+        self.calls = calls = NodeCalls(lambda: self.now_ns, effects, config.subjects, FORGET_AFTER_NS)
+        self.tracer = tracer = Tracer(config.secret, lambda: self.now_ns, effects.append)
+
+        self._map_reader = MapReader(self, effects)
         self.fetch_map = self._map_reader.fetch
-        self.transport = Transport(self)
-        self._heartbeats = HeartbeatSender(self, self._run)
+        self.transport = Transport(self, effects)
+        self._heartbeats = HeartbeatSender(self, effects, replicas, calls, self.heartbeat, self._run)
         self.beat = self._heartbeats.beat
-        self._subscriptions = Subscriptions(self)
-        self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
-        self.failover = Failover(self, self.membership, self.beat)
-        self._amnesia_guard = AmnesiaGuard(self, self._map_reader.refresh, self.beat)
-        self._disk_watch = DiskWatch(self, lambda: self._appended[0][1] if self._appended else 0, self.beat)
-        self._slices = Slices(self, self.transport)
-        self.requests = Requests(self, self._slices)
-        self.suspicions = Suspicions(self)
-        self.weights = Weights(self, self._heartbeats.publish)
-        self.sql = SqlGateway(self, self._map_reader)
-        self.gateway = Gateway(self, self.requests)
-        self._transactions = Transactions(self, self.gateway)
+        self._subscriptions = Subscriptions(self, effects)
+        self.amnesia_guard = AmnesiaGuard(self, effects, disk, replicas, self._map_reader.refresh, self.beat)
+        self.membership = Membership(
+            self,
+            effects,
+            disk,
+            replicas,
+            calls,
+            tracer,
+            self.amnesia_guard,
+            self.transport,
+            self._subscriptions,
+            self.beat,
+        )
+        self.failover = Failover(self, disk, replicas, self.amnesia_guard, self.membership, self.beat)
+        self.disk_watch = DiskWatch(
+            self, effects, disk, replicas, self.peers, lambda: self._appended[0][1] if self._appended else 0, self.beat
+        )
+        self._slices = Slices(self, calls, self.transport)
+        self.requests = Requests(self, effects, disk, replicas, tracer, self.payload, self._slices)
+        self.suspicions = Suspicions(self, effects, replicas)
+        self.weights = Weights(self, effects, replicas, calls, self.loads, self._heartbeats.publish)
+        sql_source = SqlSource(self, disk, replicas, tracer)
+        self.sql = SqlGateway(self, effects, disk, calls, sql_source, self._map_reader, self.stats)
+        self.gateway = Gateway(self, effects, replicas, tracer, self.payload, self.requests)
+        self._transactions = Transactions(self, replicas, self.requests.request_ids, self.gateway)
         self.gateway.start_transaction = self._transactions.start
         self.gateway.start_alone = self._on_verb
         self._uploads = Uploads(self)
         self._unroutable = Unroutable(self, self._map_reader)
-        self._handoffs = Handoffs(self)
-        self._watches = Watches(self, self.requests)
-        self.limits = Limits(self, self.beat)
-        pauses = Pauses(self)
+        self._handoffs = Handoffs(self, effects, disk, replicas)
+        self._watches = Watches(self, replicas, calls, self.requests)
+        self.limits = Limits(self, replicas, self.loads, self.beat)
+        pauses = Pauses(self, replicas)
         self._dispatcher = Dispatcher(
             node=self,
+            effects=effects,
+            disk=disk,
+            replicas=replicas,
             transport=self.transport,
             failover=self.failover,
             snapshots=self.membership.snapshots,
@@ -117,6 +154,7 @@ class NodeMachine(Context):
             sql=self.sql,
             feeds=self._watches.feeds,
             pauses=pauses,
+            heartbeat=self.heartbeat,
         )
         self.express = self._dispatcher.express
         self._components: list[Component] = [
@@ -126,8 +164,8 @@ class NodeMachine(Context):
             self.sql,
             self.membership.snapshots,
             self.membership,
-            self._amnesia_guard,
-            self._disk_watch,
+            self.amnesia_guard,
+            self.disk_watch,
             self.requests,
             self.suspicions,
             self.weights,
@@ -149,6 +187,7 @@ class NodeMachine(Context):
         self._appended: deque[tuple[int, int, list[Replica], list[Callable[[], None]]]] = deque()
         """Appends in flight: (ticket, start time, replicas with rows in it, callbacks)."""
         self._upkeep_ns = 0
+        self._maintenance_failure = ""
         self._logged_problems: list[str] = []
         self._logged_map = self.map
         """The map as of the last append."""
@@ -165,18 +204,18 @@ class NodeMachine(Context):
             case Received():
                 self._on_message(event)
             case machine.AppendCompleted(ticket):
-                if self.log_stalled:
+                if self.disk.log_stalled:
                     self._stall(log="")
                 self._on_durable(ticket)
             case machine.Responded(correlation, body):
                 if not self.calls.on_responded(event):
                     self.gateway.on_response(correlation, body, now_ns)
-            case machine.Stored(correlation) if correlation == self._amnesia_guard.correlation:
-                self._amnesia_guard.on_stored(event)
+            case machine.Stored(correlation) if correlation == self.amnesia_guard.correlation:
+                self.amnesia_guard.on_stored(event)
             case machine.Stored():
                 self._on_stored(event)
             case Answered(ticket, result):
-                self._disk_queries.pop(ticket)(result)
+                self.disk.queries.pop(ticket)(result)
             case machine.RowsWanted():
                 self.sql.on_rows_wanted(event)
             case _:
@@ -189,10 +228,10 @@ class NodeMachine(Context):
             case machine.FlushStalled(reason):
                 self._stall(state=reason)
             case machine.MaintenanceFailed(reason):
-                self.maintenance_failure = reason
+                self._maintenance_failure = reason
                 self._log_problems()
             case machine.ReadFailed(reason):
-                self._disk_watch.on_read_failed(reason)
+                self.disk_watch.on_read_failed(reason)
             case machine.Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
@@ -233,7 +272,7 @@ class NodeMachine(Context):
         try:
             event = decode(message.body)
         except MalformedRequest as error:
-            self.drop(message.channel, error)
+            self.effects.drop(message.channel, error)
         else:
             handle(event)
 
@@ -244,17 +283,18 @@ class NodeMachine(Context):
             self.gateway.send(now_ns)
         self.requests.operations = 0
         append = None
-        if self.replicas.dirty or self.replicas.deferred or self._after_append or self.map is not self._logged_map:
+        if self.replicas.dirty or self.replicas.deferred or self.disk.after_append or self.map is not self._logged_map:
             append = self._replicate()
         if self._subscriptions.shards is not self.map.shards:
             self._subscriptions.follow_map()
-        if self.detached_ranges or self._handoffs.detached_requests:
+        if self.disk.detached_ranges or self._handoffs.detached_requests:
             self._handoffs.end_turn()
         if self.requests.replies:
-            self._effects += self.requests.take_replies()
+            self.effects += self.requests.take_replies()
         if self.transport.notices:
-            self._effects += self.transport.take_notices()
-        effects, self._effects = self._effects, []
+            self.effects += self.transport.take_notices()
+        effects = self.effects.copy()
+        self.effects.clear()
         return Ready(effects, append)
 
     def _replicate(self) -> Append | None:
@@ -267,8 +307,8 @@ class NodeMachine(Context):
         for replica in replicas:
             log = replica.log
             added, row = log.take_rows()
-            if replica.id in self.amnesia:
-                self._amnesia_guard.end_if_caught_up(log)
+            if replica.id in self.amnesia_guard.groups:
+                self.amnesia_guard.end_if_caught_up(log)
             if added or row is not None:
                 appending.append(replica)
                 entries += added
@@ -277,10 +317,10 @@ class NodeMachine(Context):
                 if type(entry) is Truncation and entry.keep:
                     self.transport.announce_truncation(entry)
             if (trim := replica.end_turn()) is not None:
-                self._effects.append(trim)
+                self.effects.append(trim)
             for message in log.take_messages() if log.progress else ():
                 subject = self.config.subjects.group_replicate(replica.id)
-                self._effects.append(Publish(subject, encode_cbor(to_wire(message))))
+                self.effects.append(Publish(subject, encode_cbor(to_wire(message))))
             if log.is_active and replica.store.locks:
                 self._transactions.watch(replica.id)
             is_readable = log.follower.fresh_ns > 0 and log.applied_seq >= log.whole_seq
@@ -291,19 +331,15 @@ class NodeMachine(Context):
                 self._subscriptions.update(replica)
         self.replicas.end_turn(replicas)
         if role_changes:
-            self._effects += machine.notes_of(role_changes)
+            self.effects += machine.notes_of(role_changes)
 
         is_new_map = self.map is not self._logged_map
-        if not (entries or rows or self._after_append or is_new_map):
+        if not (entries or rows or self.disk.after_append or is_new_map):
             return None
         map = shard_map.document_change(self._logged_map, self.map) if is_new_map else None
-        append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
-        append.amnesia = {**self.amnesia} if self._is_amnesia_changed else None
-        append.is_probe = self._is_probing
-        self._appended.append((append.ticket, self.now_ns, appending, self._after_append))
+        append, callbacks = self.disk.take_append(entries, rows, map)
+        self._appended.append((append.ticket, self.now_ns, appending, callbacks))
         self._logged_map = self.map
-        self._deleted, self._set_aside, self._after_append = [], [], []
-        self._is_amnesia_changed = self._is_probing = False
         return append
 
     def _on_durable(self, ticket: int) -> None:
@@ -338,7 +374,7 @@ class NodeMachine(Context):
     def run_deferred(self, now_ns: int) -> bool:
         self.now_ns = now_ns
         self.replicas.run_deferred()
-        return bool(self._effects) or bool(self.requests.replies)
+        return bool(self.effects) or bool(self.requests.replies)
 
     @property
     def has_deferred(self) -> bool:
@@ -361,27 +397,39 @@ class NodeMachine(Context):
 
     def _keep_up(self) -> None:
         """Close the sample if it is due, and divide the memory anew."""
-        if self.now_ns >= self.samples.end_ns:
-            self.samples.close(self.map, self.now_ns)
-        self._upkeep_ns = min(self.now_ns + SHARE_INTERVAL_NS, self.samples.end_ns)
+        if self.now_ns >= self.requests.samples.end_ns:
+            self.requests.samples.close(self.map, self.now_ns)
+        self._upkeep_ns = min(self.now_ns + SHARE_INTERVAL_NS, self.requests.samples.end_ns)
         self.replicas.share_limits()
         self._log_problems()
+
+    @property
+    def resource_problems(self) -> list[str]:
+        """Problems that an operator has to mend, although the node still serves."""
+        problems = []
+        if self.replicas.is_full:
+            problems.append("has no memory for new keys: delete keys, raise its --memory-mb, or add nodes")
+        if self._maintenance_failure:
+            problems.append(f"cannot maintain its state: {self._maintenance_failure}")
+        return problems
 
     def _log_problems(self) -> None:
         before, self._logged_problems = self._logged_problems, self.resource_problems
         for problem in [problem for problem in self._logged_problems if problem not in before]:
-            self.warn(f"this node {problem}")
+            self.effects.warn(f"this node {problem}")
         if before != self._logged_problems:
             self.beat()
 
     def _stall(self, log: str | None = None, state: str | None = None) -> None:
         """Record why the log or the state cannot write. An empty reason ends the stall; None changes nothing."""
-        before = self.trouble
-        self.log_stalled = self.log_stalled if log is None else log
-        self.flush_stalled = self.flush_stalled if state is None else state
-        if before.partition(":")[0] != self.trouble.partition(":")[0]:  # on a full disk the log may follow the state
-            self.warn(f"this node {self.trouble or 'can write again'}")
-        if bool(before) != bool(self.trouble):
+        before = self.disk.trouble
+        self.disk.log_stalled = self.disk.log_stalled if log is None else log
+        self.disk.flush_stalled = self.disk.flush_stalled if state is None else state
+        if (
+            before.partition(":")[0] != self.disk.trouble.partition(":")[0]
+        ):  # on a full disk the log may follow the state
+            self.effects.warn(f"this node {self.disk.trouble or 'can write again'}")
+        if bool(before) != bool(self.disk.trouble):
             self.beat()
 
     # ---- requests to any node: bkv.<verb> ----
@@ -389,7 +437,7 @@ class NodeMachine(Context):
     def _on_verb(self, message: Received) -> None:
         if self.gateway.is_full and message.name in VERBS and VERBS[message.name].kind in ("operation", "routed"):
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
-            self._effects += [refusal] if refusal else []
+            self.effects += [refusal] if refusal else []
             return
         self.requests.operations += VERB_OPERATIONS
         verb = message.name
@@ -440,14 +488,22 @@ class NodeMachine(Context):
         if request.verb == "health":
             self.check_health(self.now_ns, lambda h: reply(h if isinstance(h, BusKVError) else unshaped(h)))
         elif request.verb == "samples":
-            reply(reports.samples(self, request.since_s))
+            reply(reports.samples(self, self.replicas, self.requests.samples, request.since_s))
         elif request.verb == "stats":
-            stats = reports.stats(self, self.suspicions.shown())
+            stats = self.stats()
             reply(unshaped(scope.filter_stats(stats, self.map) if scope else stats))
         elif request.cached:
             on_map(self.map.public())
         else:
             self._map_reader.read(on_map)
+
+    def stats(self) -> ClusterStats:
+        beats, endpoints = self.peers | {self.config.id: self.heartbeat()}, self.requests.endpoints.values()
+        return reports.stats(self, beats, self.loads, endpoints, self.suspicions.shown(), self.effects.dropped.counts)
+
+    def health(self, store_trouble: str, beats: Beats) -> Health:
+        silent = {id: why for id, why in self.gateway.peers.silent_groups.items() if not self.replicas.use_primary(id)}
+        return reports.health(self, silent, store_trouble, beats, self.peers, self.payload)
 
     def check_health(self, now_ns: int, reply: Callable[[Health | BusKVError], None]) -> None:
         """Reply to `health` when both the map's store and the other nodes have been checked."""
@@ -462,7 +518,7 @@ class NodeMachine(Context):
             nonlocal trouble, beats
             trouble, beats = (result, beats) if isinstance(result, str) else (trouble, result)
             if trouble is not None and beats is not None:
-                reply(reports.health(self, self.gateway.peers.silent_groups, trouble, beats))
+                reply(self.health(trouble, beats))
 
         self._map_reader.check(take)
         self._heartbeats.poll_nodes(take)
@@ -485,10 +541,10 @@ class NodeMachine(Context):
         try:
             map = shard_map.stored_map(stored.document, self.map)
         except UnusableFormat as error:
-            self.add_effect(Halt(1, str(error)))
+            self.effects.append(Halt(1, str(error)))
             return
         if refusal := self.why_foreign(map):
-            self.add_effect(Halt(1, refusal))
+            self.effects.append(Halt(1, refusal))
             return
         self._adopt(map)
         self._heartbeats.on_stored(map)
@@ -509,7 +565,7 @@ class NodeMachine(Context):
             return
         interval_ns = self._heartbeats.interval_ns
         old, self.map = self.map, map
-        self.returned.clear()  # a coordinator is active, so the map will show them
+        self._transactions.returned.clear()  # a coordinator is active, so the map will show them
         if interval_ns != self._heartbeats.interval_ns:
             self.beat()
         for replica in self.replicas.values():
@@ -532,12 +588,48 @@ class NodeMachine(Context):
         self._watches.on_map(old, map)
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
-            self.warn(f"this node {reports.clock_trouble(own) or 'has the correct time again'}")
+            self.effects.warn(f"this node {reports.clock_trouble(own) or 'has the correct time again'}")
 
     # ---- heartbeats ----
 
+    def heartbeat(self, has_groups: bool = True) -> Heartbeat:
+        config = self.config
+        cpu, idle_cores = config.cpu()
+        return Heartbeat(
+            config.id,
+            config.incarnation,
+            config.run,
+            zone=config.zone,
+            weight=config.weight,
+            version=config.version,
+            value_bytes_max=self.sizes.value,
+            map_version=self.map.map_version,
+            clock_ms=config.clock(),
+            trouble=self.disk.trouble,
+            groups=[
+                report_of(replica, self.map, self.amnesia_guard) for replica in self.replicas.values() if has_groups
+            ],
+            cpu=cpu,
+            idle_cores=idle_cores,
+            disk=config.disk(),
+            disk_fault=self.disk_watch.disk_fault,
+            disk_wait_ms=self.disk_watch.disk_wait_ms,
+            faster_than=self.disk_watch.faster_than,
+            leaving=self._heartbeats.is_leaving,
+            cluster=self.map.cluster,
+            machines=config.machines(),
+            server=config.server(),
+            forbidden=config.forbidden(),
+            strains=self.resource_problems,
+            max_payload=self.payload.own_bytes,
+            oversized_bytes=self.payload.oversized_bytes(self.now_ns),
+            queue_weights=self.weights.queue_weights,
+            wants_relays=self.weights.wants_relays,
+            is_short_of_subscriptions=self.weights.is_short_of_subscriptions,
+        )
+
     def _on_heartbeat(self, beat: Heartbeat) -> None:
-        if self.ignores(beat):
+        if self._heartbeats.ignores(beat):
             return
         self.loads.on_heartbeat(beat, self.map, self.now_ns)
         if beat.node != self.config.id:
@@ -545,7 +637,7 @@ class NodeMachine(Context):
             self.peers[beat.node] = beat
             known = self.map.nodes.get(beat.node)
             if known is not None and known.state is NodeState.DOWN and not beat.leaving:
-                self.returned.add(beat.node)
+                self._transactions.returned.add(beat.node)
             if before is None or before.max_payload != beat.max_payload:
                 self._resize()
             if len(self.peers) > 2 * len(self.map.nodes) + STRANGERS_MAX:
@@ -553,7 +645,7 @@ class NodeMachine(Context):
             self.gateway.on_heartbeat(beat)
             self.suspicions.on_heartbeat(beat)
             self.weights.on_heartbeat(beat)
-            self._disk_watch.on_heartbeat(beat)
+            self.disk_watch.on_heartbeat(beat)
         elif beat.run > self.config.run:
             self._heartbeats.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:
@@ -571,7 +663,7 @@ class NodeMachine(Context):
     def _resize(self) -> None:
         limit_bytes = self.payload.smallest_bytes(self.peers, self.map)
         if limit_bytes != self.sizes.max_payload:
-            self.warn(f"the smallest max_payload of the nodes is now {limit_bytes} bytes")
+            self.effects.warn(f"the smallest max_payload of the nodes is now {limit_bytes} bytes")
             self.sizes = self.gateway.sizes = Sizes(limit_bytes)
             for replica in self.replicas.values():
                 replica.resize(self.sizes)
@@ -587,15 +679,15 @@ class NodeMachine(Context):
         self.now_ns = now_ns
         for replica in self.replicas.values():
             replica.log.lease.assume_longest_grant(now_ns)
-        self._amnesia_guard.start()
+        self.amnesia_guard.start()
         self._heartbeats.start()
 
     def _run(self) -> None:
         self.is_running = True
         id, subjects = self.config.id, self.config.subjects
-        self._effects += [Subscribe("verb", s, True) for s in subjects.verb_patterns(id, VERBS)]
+        self.effects += [Subscribe("verb", s, True) for s in subjects.verb_patterns(id, VERBS)]
         for address in (id, id + REFRESHES):
-            self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(address)]
+            self.effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(address)]
         for group in self.replicas:
             self.replicas.use(group)  # the end of the turn subscribes it
         self.limits.update()
@@ -603,7 +695,7 @@ class NodeMachine(Context):
         self.fetch_map()
         self.beat()
         self.suspicions.start()
-        self._disk_watch.start()
+        self.disk_watch.start()
 
     def leave(self, now_ns: int) -> None:
         """Step down and announce the shutdown. The next primaries decide the fate of uncommitted entries."""

@@ -188,9 +188,9 @@ class NodeProcess:
             groups = {row.group for row in self._log.replicas()}
             _check_forgotten(self._log, groups, self._state.marks())
             self._state.keep_only(groups)
-            self._machine.amnesia.update(self._log.amnesia)
+            self._machine.amnesia_guard.groups.update(self._log.amnesia)
             marks, clients = self._state.marks(), self._state.clients()
-            self._machine.detached_ranges.update({n: m for n, m in marks.items() if is_detached(n) and m.last})
+            self._machine.disk.detached_ranges.update({n: m for n, m in marks.items() if is_detached(n) and m.last})
             if (document := self._log.map()) is not None:
                 self._machine.restore_map(document)
             for row in self._log.replicas():
@@ -233,7 +233,7 @@ class NodeProcess:
     async def _leave(self) -> None:
         """Stop accepting requests, finish those in flight, and send a last heartbeat."""
         log.info("stopping: draining requests")
-        wanted_relays = self._machine.wants_relays
+        wanted_relays = self._machine.weights.wants_relays
         self._machine.weights.stop()
         self._driver.wake()
         if wanted_relays:
@@ -265,7 +265,7 @@ class NodeProcess:
             subjects={verb: subjects.verb(verb) for verb in VERBS},
             started_ns=self._clock.now_ns(),
         )
-        return Service(info, lambda: self._machine.endpoints, self._bus)
+        return Service(info, lambda: self._machine.requests.endpoints, self._bus)
 
     def _on_max_payload(self, limit_bytes: int) -> None:
         self._machine.set_max_payload(limit_bytes)

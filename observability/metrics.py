@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 from wsgiref.types import WSGIApplication
 
-from bus_kv.core.counters import BOUNDS_S, Dropped, Durations, Endpoint
+from bus_kv.core.counters import BOUNDS_S, Durations, Endpoint
+from bus_kv.core.effects import Dropped
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.otlp import Source, is_otlp_enabled, resource_of
 from bus_kv.runtime.process import ProcessError

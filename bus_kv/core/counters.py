@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from bus_kv.core.machine import Warn
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import SECOND_NS
 
@@ -61,29 +60,3 @@ class Endpoint:
     @property
     def processing_ns(self) -> int:
         return sum([durations.total_ns for durations in self.outcomes.values()])
-
-
-FOREIGN_NODES_MAX = 1000
-"""Any client can publish heartbeats, so the names that are remembered need a limit."""
-
-
-class Dropped:
-    def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
-        """Invalid messages that were dropped, by kind."""
-        self._foreign: set[str] = set()
-
-    def note_foreign(self, node: str) -> list[Warn]:
-        """Return a warning for the first message from a node of another cluster."""
-        if node in self._foreign or len(self._foreign) >= FOREIGN_NODES_MAX:
-            return []
-        self._foreign.add(node)
-        return [Warn(f"node {node} belongs to another cluster and is ignored")]
-
-    def note(self, kind: str, error: BusKVError) -> list[Warn]:
-        """Count a dropped message. Return a warning for the 1st, 10th, 100th … of its kind."""
-        count = self.counts[kind] = self.counts.get(kind, 0) + 1
-        if str(count).strip("0") != "1":
-            return []
-        times = "" if count == 1 else f", {count} times by now"
-        return [Warn(f"a {kind} message was dropped{times}: {error.message}")]

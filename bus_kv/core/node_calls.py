@@ -5,23 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from bus_kv.core.machine import Effect, Responded, SendRequest
+from bus_kv.core.effects import Effects
+from bus_kv.core.machine import Responded, SendRequest
 from bus_kv.core.timers import Timers
-from bus_kv.errors import BusKVError, MalformedRequest
+from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.messages import base
 from bus_kv.protocol.messages.base import Large, NodeRequest, Piece, R, Refused, Reply
 from bus_kv.subjects import Subjects
-
-
-class Server(Protocol):
-    now_ns: int
-
-    def next_correlation(self) -> int: ...
-    def add_effect(self, effect: Effect, /) -> None: ...
-    def drop(self, kind: str, error: BusKVError, /) -> None: ...
-
 
 REQUESTS_MAX = 50_000
 """Upper bound of the requests that await a reply. Any client can cause some, so the oldest are dropped."""
@@ -49,7 +41,8 @@ class NodeCalls:
 
     def __init__(
         self,
-        server: Server,
+        clock: Callable[[], int],
+        effects: Effects,
         subjects: Subjects,
         forget_after_ns: int,
         on_unreachable: Callable[[str], None] | None = None,
@@ -60,7 +53,7 @@ class NodeCalls:
         its timeout instead, and that function gets the node, so that a failure detector can decide meanwhile.
         """
         self._on_unreachable = on_unreachable
-        self._server, self._subjects, self._forget_after_ns = server, subjects, forget_after_ns
+        self._clock, self._effects, self._subjects, self._forget_after_ns = clock, effects, subjects, forget_after_ns
         self._sent: dict[int, _Sent] = {}
         """By correlation, oldest first."""
         self.timers: Timers[_Timed] = Timers()
@@ -68,14 +61,14 @@ class NodeCalls:
 
     def send(self, node: str, body: bytes, on_body: Callable[[bytes | None], None]) -> None:
         """Send an encoded request. `on_body` gets the reply as it is, or None for "no responders"."""
-        server, sent = self._server, self._sent
-        for late in [*takewhile(lambda c: sent[c].at_ns + self._forget_after_ns <= server.now_ns, sent)]:
+        now_ns, sent = self._clock(), self._sent
+        for late in [*takewhile(lambda c: sent[c].at_ns + self._forget_after_ns <= now_ns, sent)]:
             del sent[late]
         if len(sent) >= REQUESTS_MAX:
             del sent[next(iter(sent))]
-        correlation = server.next_correlation()
-        sent[correlation] = _Sent(server.now_ns, on_body)
-        server.add_effect(SendRequest(correlation, self._subjects.node_inbox(node), body))
+        correlation = self._effects.next_correlation()
+        sent[correlation] = _Sent(now_ns, on_body)
+        self._effects.append(SendRequest(correlation, self._subjects.node_inbox(node), body))
 
     def ask(self, node: str, request: NodeRequest[R], on_reply: Reply[R]) -> None:
         """Send a request that the caller repeats by itself. Without a reply, `on_reply` is not called."""
@@ -84,7 +77,7 @@ class NodeCalls:
     def call(self, node: str, request: NodeRequest[R], on_done: Reply[R], timeout_ns: int) -> None:
         """Send a request, and call `on_done` exactly once: with the reply, or with NO_ANSWER after the timeout."""
         number = self._count = self._count + 1
-        self.timers.start(number, self._server.now_ns + timeout_ns, _Timed(node, number, on_done))
+        self.timers.start(number, self._clock() + timeout_ns, _Timed(node, number, on_done))
 
         def end(reply: R | Refused) -> None:
             if self.timers.stop(number):
@@ -122,7 +115,7 @@ class NodeCalls:
             if sent is not None:
                 sent.on_body(event.body)
         except MalformedRequest as error:
-            self._server.drop("answer", error)
+            self._effects.drop("answer", error)
         return sent is not None
 
     def _on_body(self, node: str, request: NodeRequest[R], on_reply: Reply[R], body: bytes | None) -> None:

@@ -27,7 +27,7 @@ from nats.js import JetStreamContext
 from nats.js.api import ClusterInfo, DiscardPolicy, Header, StorageType, StreamConfig, StreamInfo
 from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 
-from bus_kv.core.counters import Dropped
+from bus_kv.core.effects import Dropped
 from bus_kv.core.machine import Responded, Stored
 from bus_kv.core.samples import NatsPeer
 from bus_kv.errors import BusKVError, MalformedRequest

@@ -250,17 +250,17 @@ class Reporter:
     def __init__(self, context: CoordinatorContext, operations: Operations, seed: bytes) -> None:
         self._context, self._view, self._operations = context, context.view, operations
         self._subjects = context.config.subjects
-        self._tracer = Tracer(seed, lambda: context.now_ns, context.add_effect)
+        self._tracer = Tracer(seed, lambda: context.now_ns, context.effects.append)
 
     def publish(self, operations: Iterable[OperationRecord]) -> None:
         for operation in operations:
-            self._context.add_effect(Publish(self._subjects.operation_event(operation.id), operation.encode()))
+            self._context.effects.append(Publish(self._subjects.operation_event(operation.id), operation.encode()))
             trace_operation(operation, self._tracer)
 
     def on_map_change(self, old: ShardMap, new: ShardMap) -> None:
         """Log a change of the map, and publish the nodes whose state has changed."""
-        emit = self._context.add_effect
-        emit(*notes_of(_changes(old, new)))
+        emit = self._context.effects.append
+        self._context.effects.extend(notes_of(_changes(old, new)))
         moving = {shard.id for shard in old.changing if shard.taker}
         for id in [s.id for s in new.changing if s.id in moving and s.state is ShardState.NEW]:
             emit(Warn(f"shard {id} begins empty: it was moving, and only lost disks had its data"))
@@ -355,13 +355,13 @@ class Reporter:
             attributes = {"group": group.id, "epoch": group.epoch, "old_primary": timeline.old_primary}
             attributes |= {"new_primary": group.primary, "cause": timeline.cause}
             _trace(f"failover {group.id}", attributes, _failover(group.id, timeline), self._tracer)
-            self._context.add_effect(Note(summary(timeline)))
+            self._context.effects.append(Note(summary(timeline)))
 
     def _publish_timeline(self, timeline: Timeline) -> None:
         timeline.coordinator = self._context.config.id
         fields = self._operations.fields_of(timeline)
         self._operations.on_timeline(timeline.group, timeline, [*fields])  # the next step may precede the echo
-        self._context.add_effect(Publish(self._subjects.failover_event(timeline.group), encode_json(fields)))
+        self._context.effects.append(Publish(self._subjects.failover_event(timeline.group), encode_json(fields)))
 
 
 def _detected(group: Group, epoch: int, at_ns: int) -> Timeline:

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from msgspec import UNSET, structs
 
-from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS, RecoverRequest
@@ -68,7 +67,7 @@ def _on_remembered(context: CoordinatorContext, node: str, reply: Remembered | R
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise MalformedRequest(f"map is not a shard map: {error!r}") from None
     if view.memory.is_foreign(map.cluster):
-        context.add_effect(*context.dropped.note_foreign(node))
+        context.effects.warn_of_foreign(node)
         return
     for record in [checked_group(record) for record in reply.records]:
         known = view.memory.records.get(record.id)
@@ -185,7 +184,7 @@ def finish_restore(context: CoordinatorContext, old: ShardMap, new: ShardMap) ->
     if old.map_version < newest.map_version:
         what = f"had version {old.map_version}" if old.map_version else "had lost it"
         text = f"the shard map is restored from version {newest.map_version}: its store {what}"
-        context.add_effect(Warn(text))
+        context.effects.warn(text)
     view.requests.restore, view.memory.newest = False, None
     view.memory.lost_groups.clear()
     view.memory.records.clear()

@@ -52,7 +52,7 @@ class Coordinators:
         beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes, is_active=is_active)
         machines = () if lease.KEY in self._context.view.store_failures else (*self._context.config.machines(),)
         beat = replace(beat, machines=machines, successor=successor)
-        self._context.add_effect(Publish(subject, beat.encode()))
+        self._context.effects.append(Publish(subject, beat.encode()))
 
     def heard_ns(self, id: str) -> int:
         """Return the time of another coordinator's last heartbeat, or 0."""

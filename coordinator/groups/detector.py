@@ -365,7 +365,7 @@ class Monitor:
         # A restore skips epochs, so only a map that is as new as the node's can tell.
         is_current = map is not None and map.map_version >= max(beat.map_version, 1)
         if map is not None and is_current and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
-            context.drop("heartbeat", MalformedRequest(f"no map can have assigned epoch {promised}"))
+            context.effects.drop("heartbeat", MalformedRequest(f"no map can have assigned epoch {promised}"))
             return
         if known is not None and known.run == beat.run and known.server != beat.server:
             self._detector.on_server_lost(beat.node, context.now_ns)
@@ -382,7 +382,7 @@ class Monitor:
     def _is_foreign(self, beat: Heartbeat) -> bool:
         """Return whether the node belongs to another cluster (I7)."""
         if is_foreign := self._view.memory.is_foreign(beat.cluster):
-            self._context.add_effect(*self._context.dropped.note_foreign(beat.node))
+            self._context.effects.warn_of_foreign(beat.node)
         return is_foreign
 
     def _is_refused(self, beat: Heartbeat) -> bool:
@@ -393,7 +393,7 @@ class Monitor:
         if beat.formats[0] > map.format and beat.map_version > map.map_version:
             return False  # the store has lost the newer map, which this node helps to restore
         text = f"node {beat.node} runs release {beat.version}, which cannot use format {map.format}"
-        context.drop("heartbeat", MalformedRequest(text))
+        context.effects.drop("heartbeat", MalformedRequest(text))
         return True
 
     def _is_outdated(self, beat: Heartbeat) -> bool:

@@ -448,7 +448,7 @@ class Failovers:
                 continue
             if (report.epoch, report.nonce, report.status) == (group.epoch, group.nonce, "opened"):
                 body = encode(Activate(group))
-                self._context.add_effect(Publish(self._context.config.subjects.node_inbox(node), body))
+                self._context.effects.append(Publish(self._context.config.subjects.node_inbox(node), body))
 
     @property
     def is_busy(self) -> bool:

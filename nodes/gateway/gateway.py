@@ -14,7 +14,9 @@ from math import ceil
 from typing import Any
 
 from bus_kv.core.counters import OK
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRequest
+from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, WrongShard
 from bus_kv.knobs import MILLISECOND_NS, REFRESH_ROOM
 from bus_kv.protocol import batch as b
@@ -45,6 +47,8 @@ from nodes.gateway.pages import Page
 from nodes.groups.requests import Requests
 from nodes.groups.scope import SubjectScope
 from nodes.kv.request import GroupResult, ReplyTo, Request
+from nodes.payload import PayloadLimits
+from nodes.replica import Replicas
 
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
@@ -60,7 +64,15 @@ class Gateway(Router[Caller]):
     of the node's, so the gateway's own retries are safe. OVERLOADED is passed on at once, and lowers the limit.
     """
 
-    def __init__(self, node: Context, requests: Requests) -> None:
+    def __init__(
+        self,
+        node: Context,
+        effects: Effects,
+        replicas: Replicas,
+        tracer: Tracer,
+        payload: PayloadLimits,
+        requests: Requests,
+    ) -> None:
         super().__init__(
             node.config.id,
             node.config.subjects,
@@ -71,6 +83,7 @@ class Gateway(Router[Caller]):
         )
         self.map = node.map
         self._node, self._requests = node, requests
+        self._effects, self._replicas, self._tracer, self._payload = effects, replicas, tracer, payload
         self._bytes = 0
         """Bytes of keys and values in the requests in progress."""
         self._operations_max = float(node.knobs.calls_max)
@@ -86,12 +99,12 @@ class Gateway(Router[Caller]):
 
     def accept(self, calls: Calls, now_ns: int) -> None:
         """Decode a column of plain requests and route it. Each request gets exactly one reply."""
-        node, count = self._node, len(calls.bodies)
+        count = len(calls.bodies)
         room = ceil(self._operations_max) - self.outstanding if self._bytes <= self._knobs.parked_bytes_max else 0
         if is_refresh := calls.verb == "refresh":
             room = REFRESH_ROOM * self._knobs.calls_max - self.outstanding
         if room < count:  # refuse before the cost of decoding
-            node.add_effect(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
+            self._effects.append(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
             if room > 0:
                 self.accept(calls.cut(0, room), now_ns)
             return
@@ -101,7 +114,7 @@ class Gateway(Router[Caller]):
             columns, levels, codecs = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
             if scope is not None:
                 scope.check({*columns.keyspaces}, has_writes=calls.verb != "get")
-            if not node.map.has_shards_for(columns.keyspaces, columns.keys):
+            if not self._node.map.has_shards_for(columns.keyspaces, columns.keys):
                 raise no_keyspace("")
         except BusKVError:
             self._divide(calls, now_ns)
@@ -137,7 +150,7 @@ class Gateway(Router[Caller]):
             if trace or codec is not Codec.JSON:
                 to = columns.handles[i] = ReplyTo(calls.replies[i].decode(errors="replace"), codec, calls.verb, now_ns)
             if trace:
-                to.span = self._node.tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})
+                to.span = self._tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})
                 columns.traces.append((i, i + 1, to.span.context))
 
     def _routes(self, columns: Columns[Caller], levels: list[str]) -> list[tuple[Route, Columns[Caller]]]:
@@ -168,7 +181,7 @@ class Gateway(Router[Caller]):
 
     def _read_here(self, route: Route, gets: Columns[Caller]) -> bool:
         """Pass gets to the local replica, without queue, outbox and timer. Return False if it does not serve them."""
-        replica, at_one = self._node.replicas.get(route.group), route.level == "one"
+        replica, at_one = self._replicas.get(route.group), route.level == "one"
         if replica is None or not (replica.serves_at_one if at_one else replica.log.is_active):
             return False
         batch = gets.batch(route.level or "")
@@ -198,7 +211,7 @@ class Gateway(Router[Caller]):
                 locate(request, keyspace.policy)
                 identity = keyspace.identity
             if isinstance(request, DeletePrefixRequest):
-                request.request_id = request.request_id or self._node.request_ids.next()
+                request.request_id = request.request_id or self._requests.request_ids.next()
             self._start_page(Page(request, trace, identity), respond, now_ns + self.timeout_ns)
             return
         batch = request.batch
@@ -215,7 +228,7 @@ class Gateway(Router[Caller]):
 
     def _start_atomic(self, request: DataRequest, respond: Respond, now_ns: int) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
-        id = request.request_id or self._node.request_ids.next()
+        id = request.request_id or self._requests.request_ids.next()
 
         def on_result(result: BatchResults | BusKVError) -> None:
             has_time = self._node.now_ns - now_ns < self.timeout_ns // 2
@@ -231,7 +244,7 @@ class Gateway(Router[Caller]):
         """Route operations that share one request id."""
         batch, count = request.batch, len(request.batch)
         batch.consistency = request.consistency or ""
-        batch.client, number = request.request_id or self._node.request_ids.next()
+        batch.client, number = request.request_id or self._requests.request_ids.next()
         batch.numbers = [number] * count
         handles: Sequence[Caller | Slot] = [respond]
         if request.verb == "batch":
@@ -273,12 +286,12 @@ class Gateway(Router[Caller]):
     # ---- hooks of the router ----
 
     def _request(self, subject: str, body: bytes) -> int:
-        correlation = self._node.next_correlation()
-        self._node.add_effect(SendRequest(correlation, subject, body))
+        correlation = self._effects.next_correlation()
+        self._effects.append(SendRequest(correlation, subject, body))
         return correlation
 
     def _publish(self, subject: str, body: bytes) -> None:
-        self._node.add_effect(Publish(subject, body))
+        self._effects.append(Publish(subject, body))
 
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         self._node.fetch_map()
@@ -287,15 +300,15 @@ class Gateway(Router[Caller]):
         return True  # a request that the map could not route at its arrival has waited for a read (unroutable.py)
 
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
-        return self._node.request_ids.take(count)
+        return self._requests.request_ids.take(count)
 
     def _on_outcome(self, pending: PendingBatch[Caller], failure: BusKVError | None) -> None:
         if failure is not None and not pending.final_error(failure).definite:
             # The caller's error will show the request id.
-            self._node.request_ids.retire((pending.request_id or "").rpartition(":")[0])
+            self._requests.request_ids.retire((pending.request_id or "").rpartition(":")[0])
 
     def _on_unreadable(self, error: Exception) -> None:
-        self._node.drop("answer", error if isinstance(error, BusKVError) else BusKVError(repr(error)))
+        self._effects.drop("answer", error if isinstance(error, BusKVError) else BusKVError(repr(error)))
 
     def _due(self, queue: SendQueue[Caller], now_ns: int) -> int:
         """Gather writes while a batch is in flight, because a log entry costs as much as fifty of them.
@@ -336,8 +349,8 @@ class Gateway(Router[Caller]):
 
     def _submit_locally(self, pending: PendingBatch[Caller]) -> bool:
         if pending.node != self._name:
-            replica = self._node.replicas.get(pending.group) if pending.to_any_replica else None
-            if replica is None or not self._node.replicas.use(pending.group).serves_at_one:
+            replica = self._replicas.get(pending.group) if pending.to_any_replica else None
+            if replica is None or not self._replicas.use(pending.group).serves_at_one:
                 return False
         self.timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
         self._admit(pending, pending.give_up_ns)
@@ -379,7 +392,7 @@ class Gateway(Router[Caller]):
             results: list[Any] = encode_results(batch, reply, shards, pending.replied_by)
         except UnicodeDecodeError:
             return wire_results(pending, reply)
-        room = self._node.payload.own_bytes - HEADERS_BYTES
+        room = self._payload.own_bytes - HEADERS_BYTES
         if ReplyTo in map(type, handles) or max(map(len, results)) > room:
             for i, handle in enumerate(handles):
                 if isinstance(handle, ReplyTo) or len(results[i]) > room:
@@ -387,7 +400,7 @@ class Gateway(Router[Caller]):
         return results
 
     def _report(self, pending: PendingBatch[Caller], outcomes: Sequence[Any]) -> None:
-        node, first = self._node, pending.handles[0]
+        first = pending.handles[0]
         self._adapt(pending.deadlines_ns[0] - self.timeout_ns, isinstance(outcomes[0], Overloaded))
         if not isinstance(first, PlainCaller):
             self._report_each(pending, outcomes, range(len(outcomes)))
@@ -401,9 +414,9 @@ class Gateway(Router[Caller]):
             self._report_each(pending, outcomes, filterfalse(is_body.__getitem__, range(len(outcomes))))
             subjects, outcomes, calls = ([*compress(column, is_body)] for column in (subjects, outcomes, calls))
         for (kind, deadline_ns), run in groupby(calls):
-            took_ns = node.now_ns - (deadline_ns - self.timeout_ns)
-            node.endpoints[KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
-        node.add_effect(Replies(subjects, outcomes))
+            took_ns = self._node.now_ns - (deadline_ns - self.timeout_ns)
+            self._requests.endpoints[KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
+        self._effects.append(Replies(subjects, outcomes))
 
     def _report_each(self, pending: PendingBatch[Caller], outcomes: Sequence[Any], positions: Iterable[int]) -> None:
         for i in positions:

@@ -49,8 +49,9 @@ from bus_kv.routing.router import shard_of
 from nodes.context import Context, TimedComponent
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.read_transactions import ReadOnlyTransactions
-from nodes.kv.request import GroupResult, Request
+from nodes.kv.request import GroupResult, Request, RequestIds
 from nodes.kv.write import not_kept
+from nodes.replica import Replicas
 
 GroupId: TypeAlias = tuple[str, int]
 """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
@@ -127,8 +128,9 @@ class Transactions(TimedComponent):
     this node loses no outcome. For that, the node must call `watch` for each primary that has locks.
     """
 
-    def __init__(self, node: Context, gateway: Gateway) -> None:
+    def __init__(self, node: Context, replicas: Replicas, request_ids: RequestIds, gateway: Gateway) -> None:
         super().__init__(node)
+        self._replicas, self._request_ids = replicas, request_ids
         self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
         self._attempts: set[str] = set()
         """The attempts that this node drives, until it replies."""
@@ -139,6 +141,8 @@ class Transactions(TimedComponent):
         self._to_forget: list[Step] = []
         self._seen_ns: dict[str, dict[str, int]] = {}
         """When recovery first saw an intent or decision, by group and attempt."""
+        self.returned: set[str] = set()
+        """Nodes that have sent a heartbeat although the map shows them as down. Without a coordinator that lasts."""
 
     @property
     def is_busy(self) -> bool:
@@ -176,7 +180,7 @@ class Transactions(TimedComponent):
         assert decider.group in by_group, "T1: the deciding group owns a key of the transaction"
         for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
             self._check_min_quorum(map.groups[id], keyspace)
-        client, number = self._node.request_ids.next()
+        client, number = self._request_ids.next()
         named = [map.keyspaces[name] for name in dict.fromkeys(batch.keyspaces)]
         growth = {keyspace.prefix: 0 for keyspace in named if keyspace.quota_bytes is not None and map.format >= 3}
         prepared = {group: self._split(batch, indexes, len(growth)) for group, indexes in by_group.items()}
@@ -198,7 +202,7 @@ class Transactions(TimedComponent):
     def _check_min_quorum(self, group: Group, keyspace: str) -> None:
         """Refuse at once if a group is below its minimum quorum (R13). Each intent would need resolving later."""
         map, needed = self._node.map, min_quorum_of(keyspace, group, self._node.map)
-        returned = sum([member.node in self._node.returned for member in group.members])
+        returned = sum([member.node in self.returned for member in group.members])
         if members_up(group, map) + returned < needed:
             raise ShardUnavailable(below_min_quorum(group, map, needed))
 
@@ -445,7 +449,7 @@ class Transactions(TimedComponent):
         self.timers.start_once(group, self._node.now_ns + INTENT_TIMEOUT_NS)
 
     def _recover(self, group: str, now_ns: int) -> None:
-        replica = self._node.replicas.use_primary(group)
+        replica = self._replicas.use_primary(group)
         before_ns = self._seen_ns.pop(group, {})
         if replica is None or not replica.store.locks:
             return
@@ -489,11 +493,11 @@ class Transactions(TimedComponent):
             if isinstance(reply, BatchReply) and reply.values not in (None, [t.NONE_LEFT]):
                 self._resolve_locally(group, step)
 
-        replica = self._node.replicas.use_primary(group)
+        replica = self._replicas.use_primary(group)
         if replica is None:
             return
         batch = Batch(bytes([b.TXN_STEP]), [NO_KEYSPACE + NO_KEY], [step.encode()], atomic=True)
-        batch.client, number = self._node.request_ids.next()
+        batch.client, number = self._request_ids.next()
         batch.numbers, batch.indexes, batch.traces = [number], [0], step.traces(1)
         deadline_ns = self._node.now_ns + self._node.answer_within_ns
         epoch = replica.log.group.epoch
@@ -501,7 +505,7 @@ class Transactions(TimedComponent):
 
     def on_map(self, map: ShardMap) -> None:
         """Resolve the commits of deleted deciding groups, which participants can no longer query."""
-        for replica in self._node.replicas.values():
+        for replica in self._replicas.values():
             decisions = replica.store.locks.committed.decisions
             epoch = replica.log.promised[0]
             if map.has_recovered_without(replica.id, epoch):
@@ -563,7 +567,7 @@ class Transactions(TimedComponent):
             return
         keyspace = batch.keyspaces[0] if batch.keyspaces else ""
         batch.keyspaces = batch.keyspaces if len({*batch.keyspaces}) > 1 else ()
-        batch.client, number = id or self._node.request_ids.next()
+        batch.client, number = id or self._request_ids.next()
         batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(len(batch))]
         batch.consistency, batch.atomic = "quorum", True
         now_ns = self._node.now_ns

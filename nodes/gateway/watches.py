@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, CursorTooOld, ErrorDetail, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
@@ -31,6 +32,7 @@ from nodes.groups.changes import Feeds, as_message
 from nodes.groups.requests import Requests
 from nodes.kv.changes import RECREATED, points_of
 from nodes.kv.request import ReplyTo
+from nodes.replica import Replicas
 
 REPLY_NS = 1_000_000
 WAITER_NS = 500_000
@@ -106,9 +108,10 @@ class Watches:
 
     is_busy = False
 
-    def __init__(self, node: Context, requests: Requests) -> None:
+    def __init__(self, node: Context, replicas: Replicas, calls: NodeCalls, requests: Requests) -> None:
         self._node, self._requests = node, requests
-        self.feeds = Feeds(node)
+        self._calls = calls
+        self.feeds = Feeds(node, replicas)
         self._polls: dict[ChangesRequest, _Poll] = {}
         self.due: dict[_Poll, None] = {}
         """The polls that read at the next tick."""
@@ -203,7 +206,7 @@ class Watches:
             return
         timeout_ns = suspect_after_ns(node.map, node.knobs) << min(failures, 3)
         self.timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
-        node.calls.ask(member, ReadChanges(read), on_answer)
+        self._calls.ask(member, ReadChanges(read), on_answer)
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
         """Choose the member to read from: this node, or else a follower, so that the primary has time for writers."""
@@ -246,17 +249,16 @@ class Watches:
 
     def _fail(self, poll: _Poll, reason: str) -> None:
         """Read again with another member. A group that stays unreadable ends the poll, so the client hears of it."""
-        node = self._node
         poll.node, name = "", poll.sources[0].name if poll.sources else ""
         poll.failures[name] += 1
-        retry_ns = node.now_ns + RETRY_NS * (poll.failures[name] // 2)
+        retry_ns = self._node.now_ns + RETRY_NS * (poll.failures[name] // 2)
         if retry_ns >= poll.give_up_ns:
             group = f" of group {poll.read.group}" if poll.read else ""
             text = f"the changes{group} cannot be read: {reason}; send it again"
             self._reply(poll, ShardUnavailable(text))
             return
         if poll.failures[name] > 1:
-            node.fetch_map()
+            self._node.fetch_map()
         self.timers.start(poll.id, retry_ns, poll)
 
     # ---- between passes ----
@@ -282,7 +284,7 @@ class Watches:
             if member == node.config.id:
                 self.feeds.wait(wait, on_woken)
             else:
-                node.calls.ask(member, AwaitChange(wait), on_woken)
+                self._calls.ask(member, AwaitChange(wait), on_woken)
 
     def _on_woken(self, name: tuple[str, bytes, KeyRange], shared: _Wait, reply: Woken | Refused) -> None:
         """Skip the positions without changes. Under load they would leave the buffer before the next pass."""

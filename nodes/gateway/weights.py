@@ -18,12 +18,16 @@ import re
 from collections import defaultdict
 from collections.abc import Callable
 
+from bus_kv.core.effects import Effects
+from bus_kv.core.loads import Loads
 from bus_kv.core.machine import CALLS, WEIGHT, Calls, Relay, Subscribe
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import GroupState, NodeState
 from nodes.context import Context, TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
+from nodes.replica import Replicas
 from nodes.status.prober import PeerProber
 
 SCOPED = ".>"
@@ -55,11 +59,20 @@ _IS_SCOPE = re.compile(r"[A-Za-z0-9_-]{1,64}(\.read)?").fullmatch
 
 
 class Weights(TimedComponent):
-    def __init__(self, node: Context, announce: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: Context,
+        effects: Effects,
+        replicas: Replicas,
+        calls: NodeCalls,
+        loads: Loads,
+        announce: Callable[[], None],
+    ) -> None:
         """`announce` publishes a heartbeat at once."""
         super().__init__(node)
+        self._effects, self._loads = effects, loads
         self._announce = announce
-        self.prober = PeerProber(node)
+        self.prober = PeerProber(node, effects, replicas, calls)
         self._counts: defaultdict[str, int] = defaultdict(int)
         """Subject -> requests since `_tick_ns`."""
         self._tick_ns = 0
@@ -75,6 +88,9 @@ class Weights(TimedComponent):
         """The weights that the node has subscribed to. They approach `_wanted`."""
         self._room = ROOM
         self._is_stopped = False
+        self.queue_weights: dict[str, int] = {}
+        self.wants_relays = self.is_short_of_subscriptions = False
+        """Three fields of the heartbeat."""
 
     # ---- events ----
 
@@ -88,19 +104,19 @@ class Weights(TimedComponent):
 
         They share the fate of the requests that NATS gives to the primary: if it crashes, they get no reply.
         """
-        node, primary = self._node, self.prober.peers.get(self._leader)
+        primary = self.prober.peers.get(self._leader)
         if primary is None or not primary.wants_relays or not primary.followed_in or primary.probed_ns:
             return False
         # NATS lets no client pass on the reply subject of a request from another account or cluster.
         is_foreign = b"_R_." in (replies := b" ".join(calls.replies)) or b"_GR_." in replies
         is_long = max(map(len, calls.bodies)) > RELAYED_BYTES_MAX or max(map(len, calls.replies)) > REPLY_BYTES_MAX
-        if calls.is_direct or calls.headers or is_foreign or is_long or node.config.forbidden():
+        if calls.is_direct or calls.headers or is_foreign or is_long or self._node.config.forbidden():
             return False
         # A relayed refresh would arrive on the connection of the bulk writes (C15).
         if calls.verb == "refresh" or (calls.scope and not _IS_SCOPE(calls.scope)):
             return False
-        subject = node.config.subjects.verb(calls.verb, self._leader)
-        node.add_effect(Relay(f"{subject}.{calls.scope}" if calls.scope else subject, calls.replies, calls.bodies))
+        subject = self._node.config.subjects.verb(calls.verb, self._leader)
+        self._effects.append(Relay(f"{subject}.{calls.scope}" if calls.scope else subject, calls.replies, calls.bodies))
         return True
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
@@ -116,16 +132,18 @@ class Weights(TimedComponent):
         """Handle a limit on subscriptions. The connection has dropped all weights, and has room for this many."""
         node = self._node
         node.now_ns = now_ns
-        if not node.is_short_of_subscriptions:
-            node.warn(f"NATS limits the subscriptions of this node, so it adds at most {room} to attract requests")
-        self._room, self._held, self._wanted, node.is_short_of_subscriptions = room, {}, {}, True
+        if not self.is_short_of_subscriptions:
+            self._effects.warn(
+                f"NATS limits the subscriptions of this node, so it adds at most {room} to attract requests"
+            )
+        self._room, self._held, self._wanted, self.is_short_of_subscriptions = room, {}, {}, True
         self.timers.start("limit", now_ns + LIMIT_KEPT_NS)
         self._choose()
         self._step()  # it announces the loss even if no weight is wanted
 
     def stop(self) -> None:
         """Give all weights up, at once and for good, because the process is about to leave the queue group."""
-        self._is_stopped, self._wanted, self._node.wants_relays = True, {}, False
+        self._is_stopped, self._wanted, self.wants_relays = True, {}, False
         self._step(ROOM)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -133,7 +151,7 @@ class Weights(TimedComponent):
             if name == "step":
                 self._step()
             elif name == "limit":
-                self._room, self._node.is_short_of_subscriptions = ROOM, False
+                self._room, self.is_short_of_subscriptions = ROOM, False
             else:
                 self._tick()
 
@@ -184,8 +202,8 @@ class Weights(TimedComponent):
         # Between regions nothing is relayed: a get at ONE would leave its region.
         self._leader = primaries.pop() if len(primaries) == 1 and not node.map.round_trip_ms else ""
         wants_relays = bool(wanted) and self._leader == node.config.id and node.now_ns < self._busy_until_ns
-        if wants_relays != node.wants_relays:
-            node.wants_relays = wants_relays
+        if wants_relays != self.wants_relays:
+            self.wants_relays = wants_relays
             self._announce()
         if wanted != self._wanted:
             self._wanted = wanted
@@ -193,12 +211,12 @@ class Weights(TimedComponent):
 
     def _shares(self) -> dict[str, float]:
         """Return the share of the load that each node leads. If no node that is up leads any, all have the same."""
-        node, map = self._node, self._node.map
+        map = self._node.map
         up = [id for id, known in map.nodes.items() if known.state is NodeState.UP]
         led: defaultdict[str, float] = defaultdict(float)
         for group in map.groups.values():
             if group.primary in up and map.shards_of(group.id):
-                load = node.loads.of(group.id)
+                load = self._loads.of(group.id)
                 led[group.primary] += 1 + ((load and load.operations_s) or 0)  # idle groups count alike
         loads = led or dict.fromkeys(up, 1.0)
         total = sum(loads.values())
@@ -207,23 +225,23 @@ class Weights(TimedComponent):
     # ---- 3. the subscriptions ----
 
     def _step(self, changes_max: int = CHANGES_MAX) -> None:
-        node, held, wanted, left = self._node, self._held, self._wanted, changes_max
+        held, wanted, left = self._held, self._wanted, changes_max
         changes = sorted([(wanted.get(subject, 0) - held.get(subject, 0), subject) for subject in SUBJECTS])
         for change, subject in changes:  # reductions come first, because they make room
             if change := max(-left, min(change, left)):
                 left -= abs(change)
                 weight = held[subject] = held.get(subject, 0) + change
-                node.add_effect(Subscribe(WEIGHT, node.config.subjects.verb(subject), weight > 0, weight))
+                self._effects.append(Subscribe(WEIGHT, self._node.config.subjects.verb(subject), weight > 0, weight))
                 if not weight:
                     del held[subject]
         if held != wanted:
-            self.timers.start("step", node.now_ns + PAUSE_NS)
+            self.timers.start("step", self._node.now_ns + PAUSE_NS)
         # The node may freeze at any moment, so the others learn of a weight when it begins to grow.
         announced = {**wanted}
         if held != wanted:
-            announced |= {subject: max(node.queue_weights.get(subject, 0), wanted.get(subject, 0)) for subject in held}
-        if announced != node.queue_weights:
-            node.queue_weights = announced
+            announced |= {subject: max(self.queue_weights.get(subject, 0), wanted.get(subject, 0)) for subject in held}
+        if announced != self.queue_weights:
+            self.queue_weights = announced
             self._announce()
 
 

@@ -19,7 +19,7 @@ from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_c
 from nodes.kv.ownership import outside
 from nodes.kv.recent import Keys
 from nodes.kv.request import GroupResult, Request
-from nodes.replica import Replica
+from nodes.replica import Replica, Replicas
 
 STALE_KEEPALIVES = 4
 """A replica that has not been up to date for this many idle keepalive intervals refuses reads. It may be cut off."""
@@ -44,18 +44,18 @@ class _Waiters:
 
 
 class Feeds:
-    def __init__(self, node: Context) -> None:
-        self._node = node
+    def __init__(self, node: Context, replicas: Replicas) -> None:
+        self._node, self._replicas = node, replicas
         self.stale_ns = STALE_KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
         """Also the longest wait, so that a gateway notices a member that has fallen silent."""
         self.waiting: dict[str, _Waiters] = {}
         self.waiting_count = 0
 
     def _up_to_date(self, group: str) -> Replica | None:
-        node, replica = self._node, self._node.replicas.try_use(group)
+        replica = self._replicas.try_use(group)
         if replica is None or not replica.serves_at_one:
             return None
-        return replica if node.now_ns - replica.log.fresh_ns <= self.stale_ns else None
+        return replica if self._node.now_ns - replica.log.fresh_ns <= self.stale_ns else None
 
     def _watch(self, replica: Replica) -> None:
         """Make the replica keep its writes for a while, and learn of commits early."""
@@ -89,7 +89,7 @@ class Feeds:
         self._read_primary(replica, read, respond)
 
     def _on_changes(self, replica: Replica, read: Read, respond: Respond, result: KeyChanges | BusKVError) -> None:
-        if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
+        if self._replicas.get(replica.id) is not replica:  # its rows may have been deleted
             respond(NotPrimary(f"this node has left group {replica.id}"))
         elif isinstance(result, KeyChanges) and result.lost and result.since is None:
             # A replica that lags behind a loss does not know the positions of later owners.
@@ -123,14 +123,14 @@ class Feeds:
 
     def wait(self, wait: Wait, reply: Reply[Woken]) -> None:
         """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
-        node, replica, waiting = (self._node, self._up_to_date(wait.group), self.waiting.get(wait.group))
+        replica, waiting = self._up_to_date(wait.group), self.waiting.get(wait.group)
         is_replaced = waiting is not None and waiting.replica is not replica
-        if replica is None or is_replaced or self.waiting_count >= node.knobs.calls_max:
+        if replica is None or is_replaced or self.waiting_count >= self._node.knobs.calls_max:
             reply(Woken(wait.after))
             return
         self._watch(replica)
         waiting = self.waiting.setdefault(wait.group, _Waiters(replica, wait.after))
-        deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
+        deadline_ns = self._node.now_ns + min(wait.duration_ns, self.stale_ns)
         waiting.waiters.append(_Waiter(Keys.of(wait.prefix, wait.keys), wait.after, deadline_ns, reply))
         waiting.seen = min(waiting.seen, wait.after)
         waiting.deadline_ns = min(waiting.deadline_ns, deadline_ns)

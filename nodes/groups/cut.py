@@ -13,7 +13,7 @@ from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
 from nodes.context import Context, TimedComponent
 from nodes.kv.locks import is_commit
-from nodes.replica import Replica
+from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import NOT_PRIMARY
 
 POLL_NS = 2 * MILLISECOND_NS
@@ -34,8 +34,9 @@ class _Pause:
 
 
 class Pauses(TimedComponent):
-    def __init__(self, node: Context) -> None:
+    def __init__(self, node: Context, replicas: Replicas) -> None:
         super().__init__(node)
+        self._replicas = replicas
         self._pauses: dict[str, _Pause] = {}
         self._count = 0
         # A write may wait for two leases, and still has time to commit.
@@ -46,7 +47,7 @@ class Pauses(TimedComponent):
         group = request.group
         if group in self._pauses:
             self._end(group)  # its cut has failed, or its coordinator has died
-        replica = self._node.replicas.use_primary(group)
+        replica = self._replicas.use_primary(group)
         if replica is None:
             reply(Refused(NOT_PRIMARY))
             return
@@ -113,7 +114,7 @@ class Pauses(TimedComponent):
         """Return whether the replica has been the primary, with the same ranges, since the pause began."""
         replica = pause.replica
         return (
-            self._node.replicas.use_primary(replica.id) is replica
+            self._replicas.use_primary(replica.id) is replica
             and replica.log.group.epoch == pause.name[0]
             and replica.store.ranges.version == pause.ranges_version
         )
@@ -123,5 +124,5 @@ class Pauses(TimedComponent):
         self.timers.stop(group)
         if pause.on_drained is not None:
             pause.on_drained(Refused("a committed transaction is not resolved yet"))
-        if self._node.replicas.try_use(group) is pause.replica:
+        if self._replicas.try_use(group) is pause.replica:
             pause.replica.store.hold_back(None)

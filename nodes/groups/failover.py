@@ -28,7 +28,10 @@ from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.failover import Open, Opened, Seal, Sealed
 from bus_kv.protocol.shard_map import Group, GroupState, Member
 from nodes.context import Context
+from nodes.disk import NodeDisk
+from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.membership import Membership
+from nodes.replica import Replicas
 from nodes.replication.local_log import LEADING, Status
 from nodes.replication.log import ReplicatedLog
 
@@ -54,8 +57,17 @@ class _Opening:
 class Failover:
     """Checks each step against the replica's promise. It keeps no state, so a repeated message does no harm."""
 
-    def __init__(self, node: Context, membership: Membership, beat: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: Context,
+        disk: NodeDisk,
+        replicas: Replicas,
+        amnesia: AmnesiaGuard,
+        membership: Membership,
+        beat: Callable[[], None],
+    ) -> None:
         self._node, self._membership, self._send_heartbeat = node, membership, beat
+        self._disk, self._replicas, self._amnesia = disk, replicas, amnesia
 
     # ---- seal ----
 
@@ -65,7 +77,7 @@ class Failover:
         From the promise on, this replica acknowledges nothing to the old primary. So the report is final: every entry
         that commits with the help of this disk, even later, is in it.
         """
-        if self._node.awaits_stored_ends:
+        if self._amnesia.awaits_stored_ends:
             return  # the coordinator asks again
         group = seal.record
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
@@ -85,12 +97,12 @@ class Failover:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
         report = Sealed(group.id, *attempt, log.last, log.lease.rest_ms(self._node.now_ns))
-        report.amnesia = self._node.amnesia.get(group.id)
-        self._node.when_durable(partial(reply, report))
+        report.amnesia = self._amnesia.groups.get(group.id)
+        self._disk.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:
         """Return the local log, unless it predates the group's creation or forced recovery."""
-        replica = self._node.replicas.try_use(group.id)
+        replica = self._replicas.try_use(group.id)
         return replica.log if replica and replica.log.epoch >= group.begun else None
 
     def _has_map_lost_data(self, group: Group, log: ReplicatedLog) -> bool:
@@ -112,13 +124,13 @@ class Failover:
 
     def on_open(self, request: Open, reply: Reply[Opened]) -> None:
         """Catch up with the newest sealed log, then open the epoch as its primary."""
-        group, amnesia_epoch = request.record, self._node.amnesia_epoch
-        if self._node.awaits_stored_ends or (self._node.amnesia and not amnesia_epoch):
+        group, amnesia_epoch = request.record, self._amnesia.epoch
+        if self._amnesia.awaits_stored_ends or (self._amnesia.groups and not amnesia_epoch):
             return  # the coordinator asks again
         if group.epoch <= amnesia_epoch:  # it may have opened this epoch before, even without a replica now (R7)
             reply(Refused(SUPERSEDED, promised=(amnesia_epoch, "")))
             return
-        if self._node.own not in group.members:
+        if self._node.config.member not in group.members:
             reply(Refused(NO_REPLICA))
             return
         log, attempt = self._use_log(group), (group.epoch, group.nonce)
@@ -126,7 +138,7 @@ class Failover:
             if group.last_active is not None:
                 reply(Refused("this node does not have the log of the group"))
                 return
-            if group.id in self._node.replicas:
+            if group.id in self._replicas:
                 self._node.fetch_map()  # the stored map triggers the deletion of the old replica
             if not self._membership.may_create(group):
                 reply(Refused("a deleted group with this id must be removed first"))
@@ -189,7 +201,7 @@ class Failover:
 
     def on_active(self, record: Group) -> None:
         """Handle an ACTIVE record that the coordinator has resent, because this node missed the map change."""
-        if record.id in self._node.replicas:
+        if record.id in self._replicas:
             self.take_role(record)
         self._node.fetch_map()
 
@@ -201,15 +213,14 @@ class Failover:
 
     def take_role(self, group: Group) -> None:
         """Take the role that a group record assigns to this node. An ACTIVE record lets the new primary serve."""
-        node = self._node
-        if group.id not in node.replicas:
+        if group.id not in self._replicas:
             self._membership.create_if_named(group)
             return
         log = self._use_log(group)
         if log is None:
-            node.fetch_map()  # the stored map triggers the deletion of the old replica
+            self._node.fetch_map()  # the stored map triggers the deletion of the old replica
             return
-        log.members_for_all = min(group.factor, len(node.map.nodes) or group.factor)
+        log.members_for_all = min(group.factor, len(self._node.map.nodes) or group.factor)
         if group.served_epoch > log.epoch:  # a primary does not listen to the new one, which may need this replica
             log.step_down("another configuration of the group is active")
         if group.state is not GroupState.ACTIVE:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from bus_kv.core.disk import Drop, EntryRow, Failed, SaveRecords, Watermark
+from bus_kv.core.effects import Effects
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -22,8 +23,9 @@ from bus_kv.protocol.messages.shards import AwaitDetached, ChangeRanges, Detache
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges, RangesChange, checked_change
 from bus_kv.protocol.shard_map import Group, GroupState, ShardMap
 from nodes.context import Context, TimedComponent
+from nodes.disk import NodeDisk
 from nodes.kv.ownership import detached_gained_by, outside
-from nodes.replica import Replica
+from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import NOT_PRIMARY
 
 POLL_NS = 5 * MILLISECOND_NS
@@ -70,8 +72,9 @@ class _PendingLoss:
 
 
 class Handoffs(TimedComponent):
-    def __init__(self, node: Context) -> None:
+    def __init__(self, node: Context, effects: Effects, disk: NodeDisk, replicas: Replicas) -> None:
         super().__init__(node)
+        self._effects, self._disk, self._replicas = effects, disk, replicas
         self._losses: dict[str, _PendingLoss] = {}
         self._keep_open_until_ns = 0
         """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
@@ -85,8 +88,8 @@ class Handoffs(TimedComponent):
         """Flush both groups of a new handoff early, so the flushes that block its keys are short."""
         begun = [s for s in map.changing if s.number > old.last_epoch]
         for group in dict.fromkeys([id for s in begun for id in (s.group, s.taker)]):
-            if group in self._node.replicas:
-                self._node.replicas.use(group).store.flusher.hurry()
+            if group in self._replicas:
+                self._replicas.use(group).store.flusher.hurry()
 
     def on_deadline(self, now_ns: int) -> None:
         for name in self.timers.pop_due(now_ns):
@@ -117,7 +120,7 @@ class Handoffs(TimedComponent):
 
     def _admit(self, order: _Order) -> Replica | None:
         """Return the replica if it can log the order now. Otherwise reply to the order."""
-        change, replica = order.change, self._node.replicas.use_primary(order.group)
+        change, replica = order.change, self._replicas.use_primary(order.group)
         if replica is None or replica.log.group.begun != order.begun:
             order.reply(Refused(NOT_PRIMARY))
         elif change.version < replica.store.ranges.version:
@@ -174,7 +177,7 @@ class Handoffs(TimedComponent):
             if node.now_ns >= self._keep_open_until_ns:
                 loss.deadline_ns += node.answer_within_ns
                 locks.closed = loss.handed.ranges
-        node.replicas.try_use(loss.replica.id)  # apply committed entries first
+        self._replicas.try_use(loss.replica.id)  # apply committed entries first
         is_locked = self._has_transactions(loss.replica, loss.handed.ranges)
         if is_locked and node.now_ns < loss.deadline_ns:
             self.timers.start("give", node.now_ns + POLL_NS)
@@ -207,19 +210,18 @@ class Handoffs(TimedComponent):
             self.detached_requests.append((request.number, self._node.now_ns + DETACHED_WAIT_NS, reply))
 
     def end_turn(self) -> None:
-        node = self._node
-        if node.detached_ranges:
-            self.timers.start_once("check", node.now_ns + SECOND_NS)
+        if self._disk.detached_ranges:
+            self.timers.start_once("check", self._node.now_ns + SECOND_NS)
         if not self.detached_requests:
             return
-        logged = [(r.id, r.store.ranges.handed) for r in node.replicas.values()]
-        arrived = {mark.handed.number: mark.handed for mark in node.detached_ranges.values()}
+        logged = [(r.id, r.store.ranges.handed) for r in self._replicas.values()]
+        arrived = {mark.handed.number: mark.handed for mark in self._disk.detached_ranges.values()}
         arrived |= {handed.number: handed for id, handed in logged if handed.recipient == id}
         requests, self.detached_requests = self.detached_requests, []
         for number, deadline_ns, reply in requests:
             if number in arrived:
                 reply(DetachedStored(arrived[number]))
-            elif deadline_ns <= node.now_ns:
+            elif deadline_ns <= self._node.now_ns:
                 reply(Refused(NO_DETACHED_RANGE))
             else:
                 self.detached_requests.append((number, deadline_ns, reply))
@@ -227,7 +229,7 @@ class Handoffs(TimedComponent):
 
     def _obstacle_to_gain(self, replica: Replica, handed: Handoff) -> str:
         """Return why a gain cannot be logged, or "" if it can (H5)."""
-        detached = self._node.detached_ranges.get(handed.detached_name)
+        detached = self._disk.detached_ranges.get(handed.detached_name)
         if detached is None or detached.handed != handed:
             return NO_DETACHED_RANGE
         if replica.log.epoch <= handed.epoch:
@@ -240,23 +242,23 @@ class Handoffs(TimedComponent):
         """Drop unused detached ranges. Only the stored map is trusted, because any client can publish a map change."""
         for name in self._unused_detached_ranges(map):
             # Until the next append is durable, the log on disk may contain the gain of a removed replica.
-            self._node.when_durable(partial(self._drop, name, self._node.detached_ranges[name], map))
+            self._disk.when_durable(partial(self._drop, name, self._disk.detached_ranges[name], map))
 
     def _drop(self, name: str, mark: Watermark, map: ShardMap) -> None:
-        if self._node.detached_ranges.get(name) is mark and not self._is_needed(mark.handed, map):
-            del self._node.detached_ranges[name]
-            self._node.query_disk(Drop(name))
+        if self._disk.detached_ranges.get(name) is mark and not self._is_needed(mark.handed, map):
+            del self._disk.detached_ranges[name]
+            self._disk.query(Drop(name))
 
     def _unused_detached_ranges(self, map: ShardMap) -> list[str]:
         return [
             name
-            for name, mark in self._node.detached_ranges.items()
+            for name, mark in self._disk.detached_ranges.items()
             if _has_ended(mark.handed, map) and not self._is_needed(mark.handed, map)
         ]
 
     def _is_needed(self, handed: Handoff, map: ShardMap) -> bool:
         """Return whether the local replica of the recipient has yet to adopt the detached range (H7)."""
-        replica, group = self._node.replicas.try_use(handed.recipient), map.groups.get(handed.recipient)
+        replica, group = self._replicas.try_use(handed.recipient), map.groups.get(handed.recipient)
         if replica is None or replica.store.flusher.mark.handed.number >= handed.number:
             return False
         logged = [detached_gained_by(item.entry) for item in replica.log.tail.entries]
@@ -264,7 +266,7 @@ class Handoffs(TimedComponent):
             return True
         if group is None or (group.begun > handed.number and not group.reconcile):
             return False
-        is_named = self._node.own in (*group.members, *group.learners)
+        is_named = self._node.config.member in (*group.members, *group.learners)
         return is_named or group.state is not GroupState.ACTIVE
 
     # ---- after a forced recovery ----
@@ -275,14 +277,14 @@ class Handoffs(TimedComponent):
         group = node.map.groups.get(replica.id)
         if group is None or not group.recovered:
             return True
-        if handed.detached_name in node.detached_ranges and group.recovered > handed.number:
+        if handed.detached_name in self._disk.detached_ranges and group.recovered > handed.number:
             _lose_stale_rows(replica, change)
         if group.reconcile != "map":
             return True
         if not handed.number and change.lose & ranges.end and not self._save_records(replica):
             return False
         owned = node.map.ranges_of(node.map.shards_of(group.id))
-        for missed in sorted([mark.handed for mark in node.detached_ranges.values()]):
+        for missed in sorted([mark.handed for mark in self._disk.detached_ranges.values()]):
             if (
                 missed.recipient == group.id
                 and missed.number > max(ranges.last_number, group.created)
@@ -303,11 +305,11 @@ class Handoffs(TimedComponent):
             if isinstance(paths, Failed):
                 self._save_retry_ns = node.now_ns + SAVE_RETRY_NS
                 del self._is_saved[key]
-                node.warn(f"recovery of group {replica.id} is blocked: {paths.reason}; free disk space")
+                self._effects.warn(f"recovery of group {replica.id} is blocked: {paths.reason}; free disk space")
                 return
             self._is_saved[key] = True
             if paths:
-                node.warn(
+                self._effects.warn(
                     f"the recovered replica of group {replica.id} drops shards that have been moved or "
                     f"deleted; its records are in {', '.join(paths)}"
                 )
@@ -316,7 +318,7 @@ class Handoffs(TimedComponent):
             self._is_saved[key] = False
             names = {keyspace.prefix: name for name, keyspace in node.map.keyspaces.items()}
             query = SaveRecords(replica.id, names)
-            replica.store.flusher.barrier(lambda: node.query_disk(query, on_saved))
+            replica.store.flusher.barrier(lambda: self._disk.query(query, on_saved))
         return self._is_saved.get(key, False)
 
 

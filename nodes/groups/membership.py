@@ -23,26 +23,43 @@ from typing import Any
 import msgspec
 
 from bus_kv.core.disk import Clients, DiskQuery, Drop, Failed, Load, ReplicaRow, Result, SaveRecords, Watermark
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Note, Publish
+from bus_kv.core.node_calls import NodeCalls
+from bus_kv.core.tracing import Tracer
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import TraceContext
 from bus_kv.protocol.messages.base import bind
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, group_from_document
 from nodes.context import Context, TimedComponent
+from nodes.disk import NodeDisk
+from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.snapshot import Snapshots
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.store import Recovered
-from nodes.replica import Replica
+from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import Environment
 
 
 class Membership(TimedComponent):
     def __init__(
-        self, node: Context, transport: Transport, subscriptions: Subscriptions, beat: Callable[[], None]
+        self,
+        node: Context,
+        effects: Effects,
+        disk: NodeDisk,
+        replicas: Replicas,
+        calls: NodeCalls,
+        tracer: Tracer,
+        amnesia: AmnesiaGuard,
+        transport: Transport,
+        subscriptions: Subscriptions,
+        beat: Callable[[], None],
     ) -> None:
         super().__init__(node)
+        self._effects, self._disk, self._replicas = effects, disk, replicas
+        self._calls, self._tracer, self._amnesia = calls, tracer, amnesia
         self._transport, self._subscriptions, self._send_heartbeat = transport, subscriptions, beat
-        self.snapshots = Snapshots(node, self.replace)
+        self.snapshots = Snapshots(node, disk, replicas, calls, self.replace)
         self._deleting: set[str] = set()
 
     # ---- creation ----
@@ -55,8 +72,8 @@ class Membership(TimedComponent):
 
     def create_if_named(self, group: Group) -> None:
         """Create a replica if this node is a member or learner, and promise the record's epoch (R8)."""
-        assert group.id not in self._node.replicas
-        if self._node.own in (*group.members, *group.learners) and group.id not in self._deleting:
+        assert group.id not in self._replicas
+        if self._node.config.member in (*group.members, *group.learners) and group.id not in self._deleting:
             log = self.new_replica(group).log
             log.promise(group.epoch, group.nonce)
             log.discarded.schedule_report()  # an earlier replica may have been set aside
@@ -64,7 +81,7 @@ class Membership(TimedComponent):
 
     def may_create(self, group: Group) -> bool:
         """Return whether the group is not deleted, and nothing remains of an earlier group with its id."""
-        has_remains = group.id in self._node.replicas or group.id in self._deleting
+        has_remains = group.id in self._replicas or group.id in self._deleting
         return not has_remains and not self._node.map.has_deleted(group.id, group.epoch)
 
     def new_replica(self, group: Group, recovered: Recovered | None = None) -> Replica:
@@ -73,33 +90,32 @@ class Membership(TimedComponent):
         subject = node.config.subjects.failover_event(group.id)
 
         def resume(callback: Callable[..., None], *result: Any) -> None:
-            node.replicas.try_use(group.id)  # the callback may change the replica
+            self._replicas.try_use(group.id)  # the callback may change the replica
             callback(*result)
 
         def query_disk(query: DiskQuery[Result], on_result: Callable[[Result | Failed], None]) -> None:
-            node.query_disk(query, partial(resume, on_result))
+            self._disk.query(query, partial(resume, on_result))
 
         def trace(name: str, context: TraceContext) -> None:
-            span = node.tracer.begin(name, [context], {"bus_kv.group": group.id})
-            node.when_durable(partial(node.tracer.end, span))
+            span = self._tracer.begin(name, [context], {"bus_kv.group": group.id})
+            self._disk.when_durable(partial(self._tracer.end, span))
 
         environment = Environment(
             query_disk=query_disk,
             clock=partial(getattr, node, "now_ns"),  # unlike a lambda, this costs no Python call
             send=transport.send,
-            request=lambda to, request, on_reply: node.calls.ask(to, request, partial(resume, on_reply)),
+            request=lambda to, request, on_reply: self._calls.ask(to, request, partial(resume, on_reply)),
             start_snapshot=partial(self.snapshots.start, group.id),
-            announce=lambda event: node.add_effect(Publish(subject, msgspec.json.encode(event))),
+            announce=lambda event: self._effects.append(Publish(subject, msgspec.json.encode(event))),
             trace=trace,
-            amnesia=node.amnesia,
+            amnesia=self._amnesia.groups,
         )
-        if recovered is None and node.may_have_forgotten(group):
-            node.amnesia.setdefault(group.id, (0, 0))
-            node.store_amnesia()
-        recovered = replace(recovered or Recovered(), detached_ranges=node.detached_ranges)
-        replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)
+        if recovered is None:
+            self._amnesia.on_new_replica(group)
+        recovered = replace(recovered or Recovered(), detached_ranges=self._disk.detached_ranges)
+        replica = Replica(group, node.config.member, node.knobs, node.sizes, recovered, environment)
         replica.log.lease.on_map(node.map, node.knobs)
-        node.replicas.put(replica)
+        self._replicas.put(replica)
         return replica
 
     def replace(self, old: Replica, mark: Watermark, clients: Clients, base_seq: int) -> Replica:
@@ -113,9 +129,8 @@ class Membership(TimedComponent):
 
     def schedule_removal(self, group: str) -> None:
         """Start or cancel the removal timer after the group's record has changed."""
-        node = self._node
-        if group in node.replicas and self._is_removable(node.replicas[group]):
-            self.timers.start_once(group, node.now_ns + int(node.knobs.remove_after_s * SECOND_NS))
+        if group in self._replicas and self._is_removable(self._replicas[group]):
+            self.timers.start_once(group, self._node.now_ns + int(self._node.knobs.remove_after_s * SECOND_NS))
         else:
             self.timers.stop(group)
 
@@ -138,28 +153,27 @@ class Membership(TimedComponent):
 
     def on_deadline(self, now_ns: int) -> None:
         """Empty the replicas whose removal is due."""
-        node = self._node
         for id in self.timers.pop_due(now_ns):
-            replica = node.replicas.use(id)
+            replica = self._replicas.use(id)
             if self._is_removable(replica):
-                group = replica.log.group = node.map.groups[id]
+                group = replica.log.group = self._node.map.groups[id]
                 replica.log.promise(group.epoch, group.nonce)
                 # The log is emptied first. It restarts at the watermark, so after a crash it still matches the state.
                 self.replace(replica, Watermark(), (), replica.store.flusher.mark.last)
-                node.when_durable(partial(node.query_disk, Load(id, "", b"")))
+                self._disk.when_durable(partial(self._disk.query, Load(id, "", b"")))
 
     # ---- deletion: the group was deleted, or recovered without this replica ----
 
     def on_map(self, map: ShardMap) -> None:
         """Stop serving deleted groups, and read the stored map to confirm the deletion."""
         for group in self._deleted_in(map):
-            self._node.replicas.use(group).log.step_down("the group is deleted")
+            self._replicas.use(group).log.step_down("the group is deleted")
             self._node.fetch_map()
 
     def on_stored(self, map: ShardMap) -> None:
         """Delete the replicas whose deletion the stored map confirms."""
         for group in self._deleted_in(map):
-            log = self._node.replicas.use(group).log
+            log = self._replicas.use(group).log
             self._deleting.add(group)
             log.catch_up.stop()
             self.snapshots.abort(group)
@@ -167,33 +181,32 @@ class Membership(TimedComponent):
             log.step_down("the group is deleted")
             if map.has_recovered_without(group, log.epoch):
                 keyspaces = {keyspace.prefix: name for name, keyspace in map.keyspaces.items()}
-                self._node.query_disk(SaveRecords(group, keyspaces), bind(self._on_saved, group))
+                self._disk.query(SaveRecords(group, keyspaces), bind(self._on_saved, group))
             else:
                 self._delete(group, f"group {group} is deleted; deleting the local replica")
 
     def _deleted_in(self, map: ShardMap) -> list[str]:
         return [
             group
-            for group, replica in self._node.replicas.items()
+            for group, replica in self._replicas.items()
             if group not in self._deleting and map.has_deleted(group, replica.log.epoch)
         ]
 
     def _on_saved(self, group: str, paths: list[str] | Failed) -> None:
         if isinstance(paths, Failed):
             self._deleting.remove(group)
-            self._node.warn(f"the old replica of group {group} cannot be set aside: {paths.reason}")
+            self._effects.warn(f"the old replica of group {group} cannot be set aside: {paths.reason}")
             self._node.fetch_map()  # the stored map triggers a retry
             return
         where = f"; its records are in {', '.join(paths)}" if paths else ""
-        self._node.warn(f"group {group} was recovered without the local replica{where}")
+        self._effects.warn(f"group {group} was recovered without the local replica{where}")
         self._delete(group, f"resetting the replica of group {group}", keep_entries=True)
 
     def _delete(self, group: str, note: str, keep_entries: bool = False) -> None:
-        node = self._node
-        node.replicas.remove(group)
-        node.forget_replica(group, keep_entries)
-        node.when_durable(lambda: node.query_disk(Drop(group), bind(self._on_dropped, group)))
-        node.add_effect(Note(note))
+        self._replicas.remove(group)
+        self._disk.forget_replica(group, keep_entries)
+        self._disk.when_durable(lambda: self._disk.query(Drop(group), bind(self._on_dropped, group)))
+        self._effects.append(Note(note))
 
     def _on_dropped(self, group: str, failure: Failed | None) -> None:
         assert failure is None, "the state retries a drop until it succeeds"

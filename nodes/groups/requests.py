@@ -25,13 +25,16 @@ prefixes to requests and strips them from replies.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, TypeAlias
 
-from bus_kv.core.counters import OK
+from bus_kv.core.counters import OK, Durations, Endpoint
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import PLAIN, REQUESTS, Calls, Publish, Received, Replies
 from bus_kv.core.timers import Timers
+from bus_kv.core.tracing import Tracer
 from bus_kv.errors import (
     BusKVError,
     Forbidden,
@@ -81,13 +84,16 @@ from bus_kv.protocol.transactions import check_steps, step_of
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import is_id
 from nodes.context import Context
+from nodes.disk import NodeDisk
 from nodes.groups.handoff import check_given
 from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.kv.limits import DEFAULT_TTL_BYTES
-from nodes.kv.request import GroupResult, ReplyTo, Request
+from nodes.kv.request import GroupResult, ReplyTo, Request, RequestIds
+from nodes.payload import PayloadLimits
+from nodes.replica import Replicas
 from nodes.replication.log import ReplicatedLog
-from nodes.samples import UNSERVED
+from nodes.samples import UNSERVED, Samples
 
 AnyReply: TypeAlias = VerbReply | GroupReply | ColumnarReply
 
@@ -104,8 +110,24 @@ class Requests:
     A replica gets only valid requests, whose keys are tokens. The node calls `take_replies` at the end of a turn.
     """
 
-    def __init__(self, node: Context, slices: Slices) -> None:
+    def __init__(
+        self,
+        node: Context,
+        effects: Effects,
+        disk: NodeDisk,
+        replicas: Replicas,
+        tracer: Tracer,
+        payload: PayloadLimits,
+        slices: Slices,
+    ) -> None:
         self._node, self.slices = node, slices
+        self._effects, self._disk, self._replicas = effects, disk, replicas
+        self._tracer, self._payload = tracer, payload
+        self.request_ids = RequestIds(node.config.secret)
+        self.endpoints: defaultdict[str, Endpoint] = defaultdict(Endpoint)
+        self.durations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)
+        """Requests to the local replicas, by operation, consistency level and outcome."""
+        self.samples = Samples(self.durations, self.endpoints)
         self.operations = 0
         """Operations admitted in this turn."""
         self.replies: dict[tuple[str, Codec], list[tuple[int, bytes]]] = {}
@@ -185,7 +207,7 @@ class Requests:
         if "ops" in fields:
             batch = verbs.parse_operations(fields["ops"])
             batch.consistency, batch.atomic = level, fields.get("atomic", False)
-            batch.client, number = head.request_id or node.request_ids.next()
+            batch.client, number = head.request_id or self.request_ids.next()
             batch.numbers, batch.indexes = [number] * len(batch), [*range(len(batch))]
             batch.traces = [(0, len(batch), trace)] if trace else []
             reply_to.ops = (batch, node.map.shard_ids(keyspace, batch.keys))
@@ -227,7 +249,7 @@ class Requests:
                 scope.check_batch(request.batch)
             self._observe(group, keyspace, request)
             # A get at ONE depends on what is applied. `Replica.submit` applies for all other requests.
-            replica = node.replicas.try_use(group) if request.epoch is None else node.replicas.get(group)
+            replica = self._replicas.try_use(group) if request.epoch is None else self._replicas.get(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
             if node.map.format < FORMAT and not replica.not_serving(request.epoch):  # only a primary surely has a map
@@ -242,21 +264,21 @@ class Requests:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)
-            if node.log_stalled and (not request.batch.is_read or isinstance(request.query, r.ImportRequest)):
-                raise node.cannot_write()
+            if self._disk.log_stalled and (not request.batch.is_read or isinstance(request.query, r.ImportRequest)):
+                raise self._cannot_write()
             if isinstance(request.query, r.RangeRequest | r.HistoryRequest):
                 self._admit_page(request, request.query)
         except BusKVError as refusal:
             if isinstance(refusal, WrongShard):
                 node.fetch_map()
-            node.replicas.try_use(group)  # a check may have scheduled a round
+            self._replicas.try_use(group)  # a check may have scheduled a round
             request.respond(refusal)
             return
         self.operations += len(request.batch.keys)
         # A memory-only request has the writes of many callers. More of them will come, so it may wait for company.
         request.may_gather = request.is_memory_only and request.batch.consistency == "quorum"
         if replica.submit(request):
-            node.replicas.dirty[group] = replica
+            self._replicas.dirty[group] = replica
 
     def _check_min_quorum(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
         """Refuse a request at QUORUM or ALL if too few disks would stand behind its reply (R13).
@@ -281,6 +303,9 @@ class Requests:
         quorums = [] if is_receipt else [min_quorum_of(name, group, map) for name in names - {""}]
         if copies < (needed := max(quorums or min_quorums(group, map))):
             raise ShardUnavailable(below_min_quorum(group, map, needed))
+
+    def _cannot_write(self) -> BusKVError:
+        return ShardUnavailable(f"node {self._node.config.id} {self._disk.trouble}; send it again")
 
     def _observe(self, group: str, keyspace: str, request: Request) -> None:
         """Record how the request is counted, and begin its span if it is traced."""
@@ -307,19 +332,18 @@ class Requests:
             "bus_kv.consistency": level,
         }
         known = {name: value for name, value in attributes.items() if value is not None}
-        request.span = self._node.tracer.begin(f"{verb} {shard or group}", contexts, known)
+        request.span = self._tracer.begin(f"{verb} {shard or group}", contexts, known)
         request.trace = request.span.context
 
     def _admit_page(self, request: Request, query: r.RangeRequest | r.HistoryRequest) -> None:
         """Start the timer of a query that reads the disk. If the disk is late, `on_deadline` replies."""
-        node = self._node
-        if len(self.timers) >= node.knobs.calls_max:
+        if len(self.timers) >= self._node.knobs.calls_max:
             raise Overloaded("this node has too many pages in progress; send it again")
         needs_flush = isinstance(query, r.HistoryRequest | r.ExportRequest)
-        if (node.flush_stalled and needs_flush) or (
-            node.log_stalled and isinstance(request.query, r.DeletePrefixRequest)
+        if (self._disk.flush_stalled and needs_flush) or (
+            self._disk.log_stalled and isinstance(request.query, r.DeletePrefixRequest)
         ):
-            raise node.cannot_write()
+            raise self._cannot_write()
         request.timer = self._last_timer = self._last_timer + 1
         self.timers.start(request.timer, request.deadline_ns, request)
 
@@ -339,14 +363,14 @@ class Requests:
             took_ns, failed = node.now_ns - request.admitted_ns, 0
             if isinstance(result, BusKVError):
                 failed = count
-                node.operations[verb, level, result.code].add(took_ns, failed)
+                self.durations[verb, level, result.code].add(took_ns, failed)
             elif isinstance(result, BatchReply) and result.failures:
                 failed, first = len(result.failures), next(iter(result.failures.values()))
-                node.operations[verb, level, first["code"]].add(took_ns, failed)
+                self.durations[verb, level, first["code"]].add(took_ns, failed)
             if failed < count:
-                node.operations[verb, level, OK].add(took_ns, count - failed)
+                self.durations[verb, level, OK].add(took_ns, count - failed)
             if not (isinstance(result, BusKVError) and result.code in UNSERVED):
-                node.samples.pick(request, took_ns)
+                self.samples.pick(request, took_ns)
 
         if not isinstance(reply_to, ReplyTo):
             reply_to(result)
@@ -362,26 +386,25 @@ class Requests:
 
         if request.span is not None:
             code = result.code if isinstance(result, BusKVError) and "cold" not in result.detail else ""
-            node.tracer.end(request.span, code)
+            self._tracer.end(request.span, code)
 
     def send(self, to: ReplyTo, result: AnyReply | bytes | BusKVError) -> None:
         """Encode a reply and queue it for the end of the turn. The replies to all verbs pass here too."""
-        node = self._node
         body = self._encode(to, result) if isinstance(result, dict) else result
         failure = body if isinstance(body, BusKVError) else None
         if isinstance(body, BusKVError):
             body = encode_body(to.codec, body.to_body())
         is_delivered = failure is None or "slice" in failure.detail or "cold" in failure.detail
-        self._count(to.endpoint, node.now_ns - to.arrived_ns, None if is_delivered else failure)
+        self._count(to.endpoint, self._node.now_ns - to.arrived_ns, None if is_delivered else failure)
         if to.subject and to.index is not None:
             self.replies.setdefault((to.subject, to.codec), []).append((to.index, body))
         elif to.subject:
-            node.add_effect(Publish(to.subject, body, failure_headers(failure) if failure else None))
+            self._effects.append(Publish(to.subject, body, failure_headers(failure) if failure else None))
         if to.span is not None:
-            node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
+            self._tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
 
     def _encode(self, to: ReplyTo, result: AnyReply) -> bytes | BusKVError:
-        room = self._node.payload.own_bytes - b.HEADERS_BYTES
+        room = self._payload.own_bytes - b.HEADERS_BYTES
         room -= 0 if to.index is None else REPLY_OVERHEAD_BYTES
         if body := encode_fitting(to.codec, result, room):
             return body
@@ -410,14 +433,14 @@ class Requests:
 
     def _count(self, endpoint: str, took_ns: int, failure: BusKVError | None) -> None:
         name = endpoint if endpoint in VERBS or endpoint == "shard" else "other"
-        self._node.endpoints[name].record(took_ns, failure)
+        self.endpoints[name].record(took_ns, failure)
 
     # ---- overload and timeouts ----
 
     def refuse_calls(self, calls: Calls) -> Replies:
         """Return OVERLOADED for each request."""
         bodies, headers, failure = self._refusals[0]
-        self._node.endpoints[calls.verb].record(0, failure, len(calls.bodies))
+        self.endpoints[calls.verb].record(0, failure, len(calls.bodies))
         in_json, in_cbor = bodies[Codec.JSON], bodies[Codec.CBOR]
         refusals = [in_cbor if body[:1] in CBOR_STARTS else in_json for body in calls.bodies]
         return Replies(calls.replies, refusals, headers)
@@ -429,7 +452,7 @@ class Requests:
         if not message.reply or message.channel not in REQUESTS:
             return None
         shard = self._node.map.shards.get(message.name) if message.channel == "shard" else None
-        replica = self._node.replicas.get(shard.group) if shard else None
+        replica = self._replicas.get(shard.group) if shard else None
         is_definite = replica is None or replica.is_refusal_definite(_epoch_in(message.body))
         bodies, headers, failure = self._refusals[not is_definite]
         self._count(message.name if message.channel == PLAIN else "shard", 0, failure)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Unpack
 
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.errors import BusKVError, ErrorDetail, Overloaded, ShardUnavailable, ValueTooLarge
 from bus_kv.protocol.codec import Codec, encode_body
 from bus_kv.protocol.messages.base import FetchPiece, Piece, Refused
@@ -23,8 +24,9 @@ Respond = Callable[[dict[str, object] | BusKVError], None]
 
 
 class Slices:
-    def __init__(self, node: Context, transport: Transport) -> None:
+    def __init__(self, node: Context, calls: NodeCalls, transport: Transport) -> None:
         self._node, self._transport = node, transport
+        self._calls = calls
 
     def offer(
         self, codec: Codec, reply: Mapping[str, object], what: str, **detail: Unpack[ErrorDetail]
@@ -59,10 +61,10 @@ class Slices:
         wanted = FetchPiece(request.number, request.start)
         if request.node == node.config.id:
             on_piece(self._transport.piece(wanted))
-        elif len(node.calls.timers) >= node.knobs.calls_max:
+        elif len(self._calls.timers) >= node.knobs.calls_max:
             respond(Overloaded("this node has too many slices in progress; send it again"))
         else:
-            node.calls.call(request.node, wanted, on_piece, node.answer_within_ns)
+            self._calls.call(request.node, wanted, on_piece, node.answer_within_ns)
 
 
 def _lost(reason: str) -> BusKVError:

@@ -24,6 +24,7 @@ from zlib import crc32
 from msgspec import structs
 
 from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, SnapshotRead, StateChunk, Watermark, watermark_of
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.base import Refused, Reply, bind
 from bus_kv.protocol.messages.replication import Trimmed
@@ -31,8 +32,9 @@ from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotC
 from bus_kv.protocol.ranges import is_detached
 from bus_kv.protocol.shard_map import Member
 from nodes.context import Context, TimedComponent
+from nodes.disk import NodeDisk
 from nodes.memory import Budget
-from nodes.replica import Replica
+from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import NOT_PRIMARY
 
 ChunkReply = Reply[SnapshotChunk | Trimmed]
@@ -69,8 +71,9 @@ class _Transfer:
 
 
 class Snapshots(TimedComponent):
-    def __init__(self, node: Context, replace: Replace) -> None:
+    def __init__(self, node: Context, disk: NodeDisk, replicas: Replicas, calls: NodeCalls, replace: Replace) -> None:
         super().__init__(node)
+        self._disk, self._replicas, self._calls = disk, replicas, calls
         self._replace = replace
         self._transfers: dict[str, _Transfer] = {}
 
@@ -78,7 +81,7 @@ class Snapshots(TimedComponent):
 
     def start(self, group: str, source: Member) -> None:
         """Start a transfer, unless the same one is in progress."""
-        replica, running = self._node.replicas.use(group), self._transfers.get(group)
+        replica, running = self._replicas.use(group), self._transfers.get(group)
         if running is None or (running.attempt, running.source) != (replica.log.promised, source):
             self.abort(group)
             self._transfers[group] = _Transfer(replica, source, replica.log.promised)
@@ -89,9 +92,9 @@ class Snapshots(TimedComponent):
         self.timers.stop(group)
         transfer = self._transfers.pop(group, None)
         if transfer and transfer.mark is not None:
-            self._node.query_disk(Load(group, "", b""))
+            self._disk.query(Load(group, "", b""))
         if transfer and transfer.detached:
-            self._node.query_disk(Drop(transfer.detached))
+            self._disk.query(Drop(transfer.detached))
 
     def on_deadline(self, now_ns: int) -> None:
         for group in self.timers.pop_due(now_ns):
@@ -107,38 +110,38 @@ class Snapshots(TimedComponent):
         request = FetchChunk(
             group, *transfer.attempt, transfer.source.incarnation, last, transfer.detached, transfer.cursor
         )
-        self._node.calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
+        self._calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
         self.timers.start(group, self._node.now_ns + retry_ns)
 
     def _may_continue(self, transfer: _Transfer) -> bool:
         """Return whether the replica is still a learner of the same epoch, and so may discard its log (R8)."""
         replica = transfer.replica
-        is_current = self._node.replicas.try_use(replica.id) is replica
+        is_current = self._replicas.try_use(replica.id) is replica
         return is_current and replica.log.promised == transfer.attempt and replica.log.is_learner
 
     # ---- the primary reads it ----
 
     def on_request(self, request: FetchChunk, reply: ChunkReply) -> None:
-        node, detached, attempt = self._node, request.part, (request.epoch, request.nonce)
-        replica = node.replicas.use_primary(request.group)
-        is_same_disk = request.incarnation == node.config.incarnation
+        detached, attempt = request.part, (request.epoch, request.nonce)
+        replica = self._replicas.use_primary(request.group)
+        is_same_disk = request.incarnation == self._node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
             reply(Refused(NOT_PRIMARY))
             return
         replica.note_fetch()
-        mark = node.detached_ranges.get(detached) if detached else replica.store.flusher.mark
+        mark = self._disk.detached_ranges.get(detached) if detached else replica.store.flusher.mark
         if mark is None:
             reply(Trimmed())
             return
         last = request.last or (mark.epoch, mark.last)
-        query = SnapshotRead(detached or replica.id, last, request.place, node.sizes.entry)
-        node.query_disk(query, lambda read: self._send_chunk(replica, detached, mark, reply, read))
+        query = SnapshotRead(detached or replica.id, last, request.place, self._node.sizes.entry)
+        self._disk.query(query, lambda read: self._send_chunk(replica, detached, mark, reply, read))
 
     def _send_chunk(
         self, replica: Replica, detached: str, mark: Watermark, reply: ChunkReply, read: StateChunk | Failed
     ) -> None:
-        detached_ranges = self._node.detached_ranges
+        detached_ranges = self._disk.detached_ranges
         if detached and detached not in detached_ranges:
             reply(Trimmed())
             return
@@ -197,7 +200,7 @@ class Snapshots(TimedComponent):
             base_seq = max(mark.last, log.applied_seq, log.base_seq, 1)
             transfer.replica = self._replace(transfer.replica, Watermark(), (), base_seq)
             transfer.replica.copied = _fraction_before(transfer.cursor)
-            self._node.when_durable(go_on)
+            self._disk.when_durable(go_on)
             return
         transfer.replica.copied = _fraction_before(transfer.cursor)
         if _spans_handoff(transfer.mark, mark):
@@ -236,7 +239,7 @@ class Snapshots(TimedComponent):
             steps[0] = replace(chunks[0], later=[load.chunk for load in chunks[1:]])
         transfer.is_busy = True
         if isinstance(step := steps[0], Load | Drop):
-            self._node.query_disk(step, lambda failure: self._end_step(transfer, failure))
+            self._disk.query(step, lambda failure: self._end_step(transfer, failure))
             return
         step(transfer)
         self._end_step(transfer, None)
@@ -255,13 +258,13 @@ class Snapshots(TimedComponent):
         self.timers.start(transfer.replica.id, max(transfer.requested_ns + pause_ns, self._node.now_ns))
 
     def _on_detached_written(self, mark: Watermark, transfer: _Transfer) -> None:
-        self._node.detached_ranges[transfer.detached] = mark
+        self._disk.detached_ranges[transfer.detached] = mark
         self._next_detached(transfer)
 
     def _next_detached(self, transfer: _Transfer) -> None:
         """Copy the next missing detached range. After the last one, write the watermark that completes the snapshot."""
         group, transfer.cursor = transfer.replica.id, None
-        missing = [name for name in transfer.next_detached if name not in self._node.detached_ranges]
+        missing = [name for name in transfer.next_detached if name not in self._disk.detached_ranges]
         transfer.detached, *transfer.next_detached = missing or [""]
         if transfer.detached:
             self._request_chunk(group)
@@ -274,7 +277,7 @@ class Snapshots(TimedComponent):
         self._queue(transfer, Load(group, "", b"", transfer.mark), self._read_clients)
 
     def _read_clients(self, transfer: _Transfer) -> None:
-        self._node.query_disk(ClientsOf(transfer.replica.id), lambda clients: self._finish(transfer, clients))
+        self._disk.query(ClientsOf(transfer.replica.id), lambda clients: self._finish(transfer, clients))
 
     def _finish(self, transfer: _Transfer, clients: Clients | Failed) -> None:
         """Start a replica on the new state. It fetches the log after the watermark."""

@@ -6,6 +6,7 @@ from hashlib import blake2b
 from itertools import islice
 
 from bus_kv.core.disk import Truncation
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json, unshaped
@@ -30,8 +31,8 @@ reader repeats the request."""
 class Transport:
     """Collects the notices of a turn, and keeps the replies that other processes fetch in pieces."""
 
-    def __init__(self, node: Context) -> None:
-        self._node = node
+    def __init__(self, node: Context, effects: Effects) -> None:
+        self._node, self._effects = node, effects
         self.notices: dict[str, dict[tuple[type, str], ToReplica]] = {}
         """Node -> (type, group) -> notice. All notices for a node share a message at the end of the turn."""
         self._kept: dict[int, tuple[int, bytes]] = {}
@@ -45,7 +46,7 @@ class Transport:
         """Publish that a failover has truncated entries here."""
         config = self._node.config
         event = unshaped(TruncationEvent(row.group, config.id, row.last))
-        self._node.add_effect(Publish(config.subjects.failover_event(row.group), encode_json(event)))
+        self._effects.append(Publish(config.subjects.failover_event(row.group), encode_json(event)))
 
     def take_notices(self) -> list[Effect]:
         """Return this turn's notices, in one message per node if they fit."""
@@ -113,8 +114,9 @@ PAUSE_NS = 10 * MILLISECOND_NS
 
 
 class Subscriptions(TimedComponent):
-    def __init__(self, node: Context) -> None:
+    def __init__(self, node: Context, effects: Effects) -> None:
         super().__init__(node)
+        self._effects = effects
         self._channels: dict[str, tuple[str, ...]] = {}
         """The desired channels of each group."""
         self.shards: dict[str, Shard] | None = None
@@ -159,6 +161,6 @@ class Subscriptions(TimedComponent):
         for key in [*islice(self._changes, CHANGES_MAX)]:
             is_wanted = self._changes.pop(key)
             self._active.setdefault(key) if is_wanted else self._active.pop(key)
-            self._node.add_effect(Subscribe(*key, is_wanted))
+            self._effects.append(Subscribe(*key, is_wanted))
         if self._changes:
             self.timers.start("change", self._node.now_ns + PAUSE_NS)

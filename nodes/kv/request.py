@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from hashlib import blake2b, shake_128
+from itertools import repeat
+from operator import or_, rshift
+from struct import unpack
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -116,3 +120,38 @@ def mark_unconfirmed(reply: BatchReply, kinds: bytes, missing: list[str]) -> Non
     failure = OutcomeUnknown(f"{text}; send it again with the same request_id").to_body()
     results = enumerate(zip(kinds, reply.outcomes, strict=False))
     reply.failures |= {i: failure for i, (kind, outcome) in results if kind == PURGE or outcome not in APPLIED}
+
+
+NOISE_BITS = 24
+"""The unpredictable bits of a request number. The other 40 are a counter, because numbers have to grow."""
+
+
+class RequestIds:
+    """Generates ids for requests that arrive without one.
+
+    A client learns the id if the outcome is unknown, so that it can retry. Ids cannot be guessed from one another.
+    Otherwise a client could use up the ids of other clients' requests. The name alone would let it use up the highest
+    number, so a name that a client has learned is replaced (K5).
+    """
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+        self._client = blake2b(secret, digest_size=16).hexdigest()
+        self._count = 0
+
+    def retire(self, client: str) -> None:
+        """Stop using this name, if it is the current one."""
+        if client == self._client:
+            self._client = blake2b(client.encode(), key=self._secret, digest_size=16).hexdigest()
+
+    def next(self) -> tuple[str, int]:
+        """Return a new (client, number)."""
+        client, [number] = self.take(1)
+        return client, number
+
+    def take(self, count: int) -> tuple[str, list[int]]:
+        """Return the client and `count` new, ascending numbers, for the cost of one hash."""
+        first, self._count = self._count + 1, self._count + count
+        noise = unpack(f">{count}I", shake_128(self._secret + first.to_bytes(8)).digest(4 * count))
+        counters = range(first << NOISE_BITS, first + count << NOISE_BITS, 1 << NOISE_BITS)
+        return self._client, [*map(or_, counters, map(rshift, noise, repeat(32 - NOISE_BITS)))]

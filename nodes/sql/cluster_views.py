@@ -12,17 +12,17 @@ from bus_kv.core.operations import began_ms
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import decode_body, shaped, unshaped
 from bus_kv.protocol.messages.events import Timeline
-from nodes.context import Context
-from nodes.status import reports
+from bus_kv.protocol.shard_map import ShardMap
+from bus_kv.protocol.status import ClusterStats
 
 Rows = list[dict[str, Any]]
 
 
-def shards(node: Context, keyspace: str | None) -> Rows:
+def shards(map: ShardMap, stats: ClusterStats, keyspace: str | None) -> Rows:
     """Describe the shards of one keyspace or of all. Sizes and load are the primaries' last reports."""
     rows = []
-    for report in reports.stats(node, []).shards:
-        shard = node.map.shards[report.id]
+    for report in stats.shards:
+        shard = map.shards[report.id]
         if keyspace in (None, shard.keyspace):
             rows.append(
                 {
@@ -32,18 +32,18 @@ def shards(node: Context, keyspace: str | None) -> Rows:
                     "start_key": shard.start,
                     "end_key": shard.end,
                     "primary_node": report.primary,
-                    "members": [member.node for member in node.map.groups[shard.group].members],
+                    "members": [member.node for member in map.groups[shard.group].members],
                     "group_id": shard.group,
                 }
             )
     return sorted(rows, key=lambda row: (row["keyspace"], row["start_key"]))
 
 
-def nodes(node: Context) -> Rows:
-    primaries = Counter([group.primary for group in node.map.groups.values()])
+def nodes(map: ShardMap, stats: ClusterStats) -> Rows:
+    primaries = Counter([group.primary for group in map.groups.values()])
     return [
-        {**unshaped(n), "node": n.id, "weight": node.map.nodes[n.id].weight, "primaries": primaries[n.id]}
-        for n in reports.stats(node, []).nodes
+        {**unshaped(n), "node": n.id, "weight": map.nodes[n.id].weight, "primaries": primaries[n.id]}
+        for n in stats.nodes
     ]
 
 

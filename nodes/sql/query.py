@@ -15,8 +15,9 @@ from hashlib import blake2b
 from typing import Any, TypeVar
 
 from bus_kv.core.disk import Failed, Feed, ShardBounds, Sql
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Publish, ReadFailovers, RowsWanted
-from bus_kv.core.node_calls import NO_ANSWER
+from bus_kv.core.node_calls import NO_ANSWER, NodeCalls
 from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, SqlFailed, SqlRefused, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
@@ -27,8 +28,10 @@ from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, token_range
 from bus_kv.protocol.requests import SqlRequest
 from bus_kv.protocol.shard_map import Shard, ShardMap, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
+from bus_kv.protocol.status import ClusterStats
 from bus_kv.routing.router import being_replaced, keyspace_in_doubt, no_keyspace
 from nodes.context import Context
+from nodes.disk import NodeDisk
 from nodes.sql import cluster_views
 from nodes.sql.results import SqlResults
 from nodes.sql.source import SqlSource
@@ -104,10 +107,19 @@ class _Attempt:
 
 
 class SqlGateway:
-    def __init__(self, node: Context, map_reader: MapReader) -> None:
-        self._node = node
-        self.source, self.results = SqlSource(node), SqlResults(node)
-        self._map_reader = map_reader
+    def __init__(
+        self,
+        node: Context,
+        effects: Effects,
+        disk: NodeDisk,
+        calls: NodeCalls,
+        source: SqlSource,
+        map_reader: MapReader,
+        stats: Callable[[], ClusterStats],
+    ) -> None:
+        self._node, self._effects, self._disk, self._calls = node, effects, disk, calls
+        self.source, self.results = source, SqlResults(node)
+        self._map_reader, self._stats = map_reader, stats
         self._queries = 0
         self._attempts: dict[int, _Attempt] = {}
         """By the ticket of their `Sql` effect."""
@@ -153,12 +165,12 @@ class SqlGateway:
             parameters=request.parameters,
         )
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
-        node.query_disk(sql, lambda pages: self._on_ended(attempt, pages))
+        self._disk.query(sql, lambda pages: self._on_ended(attempt, pages))
         self._attempts[sql.ticket] = attempt
 
     def _on_ended(self, attempt: _Attempt, pages: list[bytes] | Failed) -> None:
         """The process has ended. Reply with the first page, or decide whether to try again."""
-        node, query = self._node, attempt.query
+        query = attempt.query
         del self._attempts[attempt.sql.ticket]
         error = attempt.failure
         was_beginning = attempt.primaries is not None and attempt.shards is None
@@ -167,7 +179,7 @@ class SqlGateway:
             self.results.keep(attempt.sql.cursor, query.request.keyspace, query.codec.value, pages)
             self._finish(query, pages[0])
             return
-        spent_ms, timeout_ms = self._spent_ms(query), node.knobs.sql_timeout_ms
+        spent_ms, timeout_ms = self._spent_ms(query), self._node.knobs.sql_timeout_ms
         if error is None and spent_ms >= timeout_ms:  # the query may not be at fault
             error = attempt.failure if was_beginning else query.trouble
         if error is None and pages.code:
@@ -177,7 +189,7 @@ class SqlGateway:
         elif not error.retriable or spent_ms > timeout_ms // 2:
             self._finish(query, error)
         else:
-            self.timers.start(attempt.read, node.now_ns + query.pause_ns, query)
+            self.timers.start(attempt.read, self._node.now_ns + query.pause_ns, query)
             query.trouble, query.pause_ns = error, min(2 * query.pause_ns, PAUSE_NS_MAX)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -192,13 +204,13 @@ class SqlGateway:
         """End the read transactions. The process is stopped when it next waits for rows."""
         if attempt.failure is not None:
             return
-        node, end = self._node, SqlEnd(attempt.read)
+        end = SqlEnd(attempt.read)
         attempt.failure, attempt.scans = failure, {}
         for id in attempt.primaries or ():
-            if id == node.config.id:
+            if id == self._node.config.id:
                 self.source.on_end(end)
             else:
-                node.add_effect(Publish(node.config.subjects.node_inbox(id), encode(end)))
+                self._effects.append(Publish(self._node.config.subjects.node_inbox(id), encode(end)))
         self._feed(attempt, None)
 
     def _spent_ms(self, query: _Query) -> int:
@@ -226,10 +238,10 @@ class SqlGateway:
     def _feed(self, attempt: _Attempt, piece: bytes | None) -> None:
         if attempt.wanted is not None:
             attempt.wanted = None
-            self._node.add_effect(Feed(attempt.sql.ticket, piece))
+            self._effects.append(Feed(attempt.sql.ticket, piece))
 
     def _describe_cluster(self, attempt: _Attempt, view: str) -> None:
-        node, keyspace = self._node, attempt.query.request.keyspace
+        keyspace = attempt.query.request.keyspace
 
         def feed(rows: list[dict[str, Any]]) -> None:
             columns = {name: [row[name] for row in rows] for name in CLUSTER_VIEWS[view]}
@@ -242,14 +254,14 @@ class SqlGateway:
                 feed(cluster_views.failovers(events))
 
         if view == "shards":
-            feed(cluster_views.shards(node, keyspace))
+            feed(cluster_views.shards(self._node.map, self._stats(), keyspace))
         elif keyspace:
             reason = f"{view} describes the whole cluster: query it without a keyspace"
             self._abort(attempt, SqlRefused(reason))
         elif view == "nodes":
-            feed(cluster_views.nodes(node))
+            feed(cluster_views.nodes(self._node.map, self._stats()))
         else:
-            node.query_disk(ReadFailovers(), on_events)
+            self._disk.query(ReadFailovers(), on_events)
 
     # ---- read transactions ----
 
@@ -338,7 +350,7 @@ class SqlGateway:
 
     def _fetch(self, attempt: _Attempt, scan: _Scan) -> None:
         assert attempt.shards is not None
-        node, wanted = self._node, scan.wanted
+        wanted = scan.wanted
         for id, stream in [*scan.streams.items()]:
             if stream.is_fetching or len(scan.pieces) >= PIECES_AHEAD or attempt.failure:
                 continue
@@ -352,7 +364,7 @@ class SqlGateway:
                     "shards": {group: [*own] for group, own in attempt.shards[id].items()},
                     "visible": [s.id for s in attempt.shards_in_scope()] if is_confined else None,
                 }
-                if len(encode(request)) > node.sizes.message:
+                if len(encode(request)) > self._node.sizes.message:
                     request.begins["conditions"] = []  # the process applies them anyway
             stream.number, stream.is_fetching = stream.number + 1, True
             fetch_here = partial(self.source.on_fetch, is_remote=False)
@@ -391,7 +403,7 @@ class SqlGateway:
             else:
                 respond(reply.body)
 
-        if len(self._node.calls.timers) >= self._node.knobs.calls_max:
+        if len(self._calls.timers) >= self._node.knobs.calls_max:
             respond(Overloaded("this node has too many queries in progress; send it again"))
         else:
             assert codec is not Codec.JSON_VALUES, "sql has no field json"
@@ -402,4 +414,4 @@ class SqlGateway:
         if id == self._node.config.id:
             handler(request, on_done)
         else:
-            self._node.calls.call(id, request, on_done, REPLY_WITHIN_NS)
+            self._calls.call(id, request, on_done, REPLY_WITHIN_NS)

@@ -11,6 +11,7 @@ from functools import partial
 
 from bus_kv.core.disk import BeginRead, EndRead, Failed, ReadChunk, ScanChunk
 from bus_kv.core.machine import Span
+from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.messages.base import Refused, Reply
@@ -18,7 +19,8 @@ from bus_kv.protocol.messages.sql import SqlBegin, SqlBegun, SqlChunk, SqlEnd, S
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.sql import check_bounds
 from nodes.context import Context, TimedComponent
-from nodes.replica import Replica
+from nodes.disk import NodeDisk
+from nodes.replica import Replica, Replicas
 
 BEGINNING_MAX = 256
 CHUNK_BYTES = 256 << 10
@@ -41,27 +43,28 @@ class _Beginning:
 
 
 class SqlSource(TimedComponent):
-    def __init__(self, node: Context) -> None:
+    def __init__(self, node: Context, disk: NodeDisk, replicas: Replicas, tracer: Tracer) -> None:
         super().__init__(node)
+        self._disk, self._replicas, self._tracer = disk, replicas, tracer
         self._beginning: dict[str, _Beginning] = {}
 
     # ---- beginning: wait for intents, confirm the epoch, flush ----
 
     def on_begin(self, request: SqlBegin, reply: Reply[SqlBegun]) -> None:
-        node, id, groups = self._node, request.read, request.groups
-        replicas = [replica for group in groups if (replica := node.replicas.use_primary(group))]
+        id, groups = request.read, request.groups
+        replicas = [replica for group in groups if (replica := self._replicas.use_primary(group))]
         if len(replicas) < len(groups):
             reply(Refused("it is not the active primary"))
             return
-        if node.flush_stalled:
-            reply(Refused(f"it {node.trouble}"))
+        if self._disk.flush_stalled:
+            reply(Refused(f"it {self._disk.trouble}"))
             return
         if id in self._beginning or len(self._beginning) >= BEGINNING_MAX:
             reply(Refused("too many queries wait for it"))
             return
         attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
-        span = node.tracer.begin("sql", [request.trace], attributes) if request.trace else None
-        deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
+        span = self._tracer.begin("sql", [request.trace], attributes) if request.trace else None
+        deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
         self.timers.start(id, deadline_ns)
         tokens = Ranges.of([request.settled])
@@ -90,7 +93,7 @@ class SqlSource(TimedComponent):
         read.unflushed -= 1
         if read.unflushed or not self._is_waiting(read):
             return
-        node, request = self._node, read.request
+        request = read.request
         self._forget(request.read)
 
         def on_begun(ranges: dict[str, list[bytes]] | Failed) -> None:
@@ -98,11 +101,11 @@ class SqlSource(TimedComponent):
                 self._refuse(read, ranges.reason)
                 return
             if read.span is not None:
-                node.tracer.end(read.span, "")
-            read.reply(SqlBegun({id: Ranges(own) for id, own in ranges.items()}, node.map.map_version))
+                self._tracer.end(read.span, "")
+            read.reply(SqlBegun({id: Ranges(own) for id, own in ranges.items()}, self._node.map.map_version))
 
-        lifetime_ms = min(request.lifetime_ms, node.knobs.sql_timeout_ms) + GRACE_MS
-        node.query_disk(BeginRead(request.read, request.groups, lifetime_ms), on_begun)
+        lifetime_ms = min(request.lifetime_ms, self._node.knobs.sql_timeout_ms) + GRACE_MS
+        self._disk.query(BeginRead(request.read, request.groups, lifetime_ms), on_begun)
 
     def _is_waiting(self, read: _Beginning) -> bool:
         return self._beginning.get(read.request.read) is read
@@ -111,7 +114,7 @@ class SqlSource(TimedComponent):
         if self._is_waiting(read):
             self._forget(read.request.read)
         if read.span is not None:
-            self._node.tracer.end(read.span, "SHARD_UNAVAILABLE")
+            self._tracer.end(read.span, "SHARD_UNAVAILABLE")
         read.reply(Refused(reason))
 
     def _forget(self, id: str) -> None:
@@ -130,8 +133,8 @@ class SqlSource(TimedComponent):
 
         bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
         read = ReadChunk(request.read, request.scan, request.number, bytes_max, request.begins, is_remote)
-        self._node.query_disk(read, on_chunk)
+        self._disk.query(read, on_chunk)
 
     def on_end(self, request: SqlEnd) -> None:
         self._forget(request.read)
-        self._node.query_disk(EndRead(request.read))
+        self._disk.query(EndRead(request.read))

@@ -13,11 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Note
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.status import SLOW_DISK, UNREADABLE_DISK
 from nodes.context import Context, TimedComponent
+from nodes.disk import NodeDisk
+from nodes.replica import Replicas
+from nodes.status.heartbeats import Beats
 
 FASTER = 4
 """A disk is clearly faster if its write takes at most this fraction of the other's."""
@@ -30,13 +34,23 @@ LASTING = 20
 
 
 class DiskWatch(TimedComponent):
-    """Keeps `Context.disk_fault`, `disk_wait_ms` and `faster_than`."""
-
-    def __init__(self, node: Context, oldest_append_ns: Callable[[], int], beat: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: Context,
+        effects: Effects,
+        disk: NodeDisk,
+        replicas: Replicas,
+        peers: Beats,
+        oldest_append_ns: Callable[[], int],
+        beat: Callable[[], None],
+    ) -> None:
         """`oldest_append_ns` returns when the oldest append in flight began, or 0."""
         super().__init__(node)
+        self._effects, self._disk, self._replicas, self._peers = effects, disk, replicas, peers
         self._oldest_append_ns, self._send_heartbeat = oldest_append_ns, beat
         self._limit_ns = node.knobs.disk_slow_ms * MILLISECOND_NS
+        self.disk_fault, self.disk_wait_ms, self.faster_than = "", 0, list[str]()
+        """Three fields of the heartbeat."""
         self._due_ns = self._slow_ns = 0
         self._longest_wait_ms = 0
         self._has_grace = self._is_comparing = False
@@ -52,7 +66,7 @@ class DiskWatch(TimedComponent):
             if name == "check":
                 self._check(now_ns)
             else:
-                self._node.faster_than = []
+                self.faster_than = []
 
     def _check_at(self, due_ns: int) -> None:
         self._due_ns = due_ns
@@ -66,19 +80,19 @@ class DiskWatch(TimedComponent):
             self._check_at(now_ns + grace_ns)
             return
         if not began_ns:
-            node.probe_disk(lambda: None)
-        waited_ns = now_ns - began_ns if began_ns and not node.log_stalled else 0  # a full disk is `trouble`
+            self._disk.probe(lambda: None)
+        waited_ns = now_ns - began_ns if began_ns and not self._disk.log_stalled else 0  # a full disk is `trouble`
         is_slow = waited_ns >= self._limit_ns
         self._check_at(now_ns + self._limit_ns - (0 if is_slow else waited_ns))
         if is_slow:
-            self._slow_ns, node.disk_wait_ms = now_ns, max(node.disk_wait_ms, waited_ns // MILLISECOND_NS)
+            self._slow_ns, self.disk_wait_ms = now_ns, max(self.disk_wait_ms, waited_ns // MILLISECOND_NS)
             # A hang that has ended says little about the next stall, and must not keep primaries on a hung disk.
-            self._longest_wait_ms = min(max(self._longest_wait_ms, node.disk_wait_ms), 2 * node.knobs.disk_slow_ms)
+            self._longest_wait_ms = min(max(self._longest_wait_ms, self.disk_wait_ms), 2 * node.knobs.disk_slow_ms)
         elif now_ns >= self._slow_ns + MEMORY * self._limit_ns:
-            self._longest_wait_ms = node.disk_wait_ms = 0
+            self._longest_wait_ms = self.disk_wait_ms = 0
         elif now_ns >= self._slow_ns + HOLD * self._limit_ns:
-            node.disk_wait_ms = 0
-        if node.disk_fault or node.disk_wait_ms:
+            self.disk_wait_ms = 0
+        if self.disk_fault or self.disk_wait_ms:
             self._report()
 
     def on_read_failed(self, reason: str) -> None:
@@ -89,13 +103,13 @@ class DiskWatch(TimedComponent):
 
     def _report(self) -> None:
         """Send a heartbeat at each check of a faulty disk. Each one makes the other members compare theirs."""
-        node, before = self._node, self._node.disk_fault
-        slow = f"{SLOW_DISK}: a write has waited {node.disk_wait_ms / 1000:,.1f} s" if node.disk_wait_ms else ""
-        node.disk_fault = f"{UNREADABLE_DISK}: {self._read_failure}" if self._read_failure else slow
-        if not node.disk_fault:
-            node.add_effect(Note("this node's disk is fast again"))
-        elif before.partition(":")[0] != node.disk_fault.partition(":")[0]:
-            node.warn(f"this node {node.disk_fault}")
+        before = self.disk_fault
+        slow = f"{SLOW_DISK}: a write has waited {self.disk_wait_ms / 1000:,.1f} s" if self.disk_wait_ms else ""
+        self.disk_fault = f"{UNREADABLE_DISK}: {self._read_failure}" if self._read_failure else slow
+        if not self.disk_fault:
+            self._effects.append(Note("this node's disk is fast again"))
+        elif before.partition(":")[0] != self.disk_fault.partition(":")[0]:
+            self._effects.warn(f"this node {self.disk_fault}")
         self._send_heartbeat()
 
     # ---- the disk of a primary is faulty ----
@@ -106,21 +120,21 @@ class DiskWatch(TimedComponent):
             self._faulty_since_ns.pop(beat.node, None)
             return
         self._faulty_since_ns.setdefault(beat.node, node.now_ns)
-        if node.disk_fault or self._is_comparing:
+        if self.disk_fault or self._is_comparing:
             return
-        if any(g.primary == beat.node and g.id in node.replicas for g in node.map.groups.values()):
+        if any(g.primary == beat.node and g.id in self._replicas for g in node.map.groups.values()):
             self._is_comparing = True
-            node.probe_disk(partial(self._compare, node.now_ns))
+            self._disk.probe(partial(self._compare, node.now_ns))
 
     def _compare(self, began_ns: int) -> None:
         node, self._is_comparing = self._node, False
-        own_ms, node.faster_than = (node.now_ns - began_ns) // MILLISECOND_NS, []
-        for id, beat in sorted(node.peers.items()):
+        own_ms, self.faster_than = (node.now_ns - began_ns) // MILLISECOND_NS, []
+        for id, beat in sorted(self._peers.items()):
             has_lasted = node.now_ns - self._faulty_since_ns.get(id, node.now_ns) >= LASTING * self._limit_ns
             needed_ms = FASTER * (own_ms if has_lasted else max(own_ms, self._longest_wait_ms))
             # A disk that cannot be read has no waiting time. Any disk that works is better.
             if beat.disk_fault and (beat.disk_wait_ms >= needed_ms or not beat.disk_wait_ms):
-                node.faster_than.append(id)
+                self.faster_than.append(id)
         self.timers.start("compared", node.now_ns + 2 * self._limit_ns)
-        if node.faster_than:
+        if self.faster_than:
             self._send_heartbeat()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Halt, Publish
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.amnesia import DurableEnd
 from bus_kv.protocol.codec import encode_json, unshaped
@@ -13,10 +15,11 @@ from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.messages.inbox import Hello, Present
-from bus_kv.protocol.shard_map import ShardMap, settings_of
+from bus_kv.protocol.shard_map import ShardMap, are_different_clusters, settings_of
 from bus_kv.protocol.status import Suspect
 from nodes.context import Context, TimedComponent
-from nodes.replica import Replica
+from nodes.groups.amnesia import AmnesiaGuard
+from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import Status
 from nodes.replication.log import KEEPALIVE_MISSES_MAX
 
@@ -35,10 +38,21 @@ NO_ACKNOWLEDGEMENT = "its primaries get no acknowledgements"
 
 
 class HeartbeatSender(TimedComponent):
-    def __init__(self, node: Context, on_unique: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: Context,
+        effects: Effects,
+        replicas: Replicas,
+        calls: NodeCalls,
+        heartbeat: Callable[[], Heartbeat],
+        on_unique: Callable[[], None],
+    ) -> None:
         """`on_unique` is called after `start` if no other process claims this node's id."""
         super().__init__(node)
-        self._on_unique = on_unique
+        self._effects, self._replicas, self._calls = effects, replicas, calls
+        self._heartbeat, self._on_unique = heartbeat, on_unique
+        self.is_leaving = False
+        """Whether the node has announced its shutdown. Later heartbeats repeat that, or it would seem to be back."""
         self._sent_ns = 0
         self._listed_after: tuple[int, int] | None = None
         """The `lost_epochs` of the last map that has listed this process's node. Each restore changes them."""
@@ -75,7 +89,7 @@ class HeartbeatSender(TimedComponent):
     def say_hello(self) -> None:
         """Check whether another process runs under this node's id."""
         config = self._node.config
-        self._node.calls.ask(config.id, Hello(config.run), self._on_duplicate_process)
+        self._calls.ask(config.id, Hello(config.run), self._on_duplicate_process)
 
     def _on_duplicate_process(self, reply: Present | Refused) -> None:
         """Halt if this process has to yield.
@@ -83,12 +97,12 @@ class HeartbeatSender(TimedComponent):
         A starting process yields to an older one. A running process yields to a newer one, which started while this
         one was paused or partitioned.
         """
-        node, id, run = self._node, self._node.config.id, self._node.config.run
+        id, run = self._node.config.id, self._node.config.run
         other_run = reply.run if isinstance(reply, Present) else run
-        if node.is_running and other_run > run:
-            node.add_effect(Halt(1, f"a newer process runs as node {id}; this one stops"))
-        elif not node.is_running and other_run < run:
-            node.add_effect(Halt(1, f"node {id} is already running; stop it or use another --id"))
+        if self._node.is_running and other_run > run:
+            self._effects.append(Halt(1, f"a newer process runs as node {id}; this one stops"))
+        elif not self._node.is_running and other_run < run:
+            self._effects.append(Halt(1, f"node {id} is already running; stop it or use another --id"))
 
     # ---- the heartbeat poll of a health request ----
 
@@ -98,20 +112,20 @@ class HeartbeatSender(TimedComponent):
         self._poll_callbacks.append(on_done)
         if len(self._poll_callbacks) > 1:
             return
-        beats = self._roll_beats = {node.config.id: heartbeat_of(node, node.replicas.values())}
+        beats = self._roll_beats = {node.config.id: self._heartbeat()}
         awaited = sorted(node.map.nodes.keys() - {node.config.id})
 
         def on_body(id: str, body: bytes | None) -> None:
             awaited.remove(id)
             try:
-                if body is not None and not node.ignores(beat := decode_heartbeat(body)):
+                if body is not None and not self.ignores(beat := decode_heartbeat(body)):
                     beats[id] = beat
             finally:
                 if not awaited and beats is self._roll_beats:
                     self._end_poll()
 
         for id in awaited:
-            node.calls.send(id, HEARTBEAT_REQUEST, partial(on_body, id))
+            self._calls.send(id, HEARTBEAT_REQUEST, partial(on_body, id))
         self.timers.start("poll", node.now_ns + (POLL_TIMEOUT_NS if awaited else 0))
 
     def _end_poll(self) -> None:
@@ -131,18 +145,26 @@ class HeartbeatSender(TimedComponent):
 
     def on_stored(self, map: ShardMap) -> None:
         """Halt if the stored map confirms that an operator has removed this node."""
-        node, id = self._node, self._node.config.id
-        if self._is_removed_in(map) and map.map_version >= node.map.map_version:
+        id = self._node.config.id
+        if self._is_removed_in(map) and map.map_version >= self._node.map.map_version:
             self._listed_after = None
-            node.warn(f"node {id} is removed from the cluster; restart it to join again")
+            self._effects.warn(f"node {id} is removed from the cluster; restart it to join again")
             self.leave()
-            node.add_effect(Halt(0, "removed"))
+            self._effects.append(Halt(0, "removed"))
 
     def _is_removed_in(self, map: ShardMap) -> bool:
         """A restored map may be from before this node joined. The node then joins again by its next heartbeat."""
         return self._node.config.id not in map.nodes and map.lost_epochs == self._listed_after
 
     # ---- heartbeats ----
+
+    def ignores(self, beat: Heartbeat) -> bool:
+        """Return whether a heartbeat is from another cluster. If so, the store decides which node exits (R12)."""
+        if not are_different_clusters(beat.cluster, self._node.map.cluster):
+            return False
+        self._effects.warn_of_foreign(beat.node)
+        self._node.fetch_map()
+        return True
 
     def beat(self) -> None:
         """Send the next heartbeat as soon as possible."""
@@ -155,60 +177,24 @@ class HeartbeatSender(TimedComponent):
         return int(settings_of(self._node.map, self._node.knobs).heartbeat_interval_s * SECOND_NS)
 
     def leave(self) -> None:
-        self._node.is_leaving = True
+        self.is_leaving = True
         self.publish()
 
     def publish(self) -> None:
         node = self._node
         self._sent_ns = node.now_ns
         self.timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS)
-        beat = heartbeat_of(node, node.replicas.values())
-        node.add_effect(Publish(node.config.subjects.heartbeat(node.config.id), beat.encode()))
+        beat = self._heartbeat()
+        self._effects.append(Publish(node.config.subjects.heartbeat(node.config.id), beat.encode()))
 
     def _count_shards(self) -> None:
-        node = self._node
-        for group in [replica.id for replica in node.replicas.values() if replica.log.is_active]:
-            node.replicas.use(group).shard_sizes.count_if_due(node.map, self.beat)
-            self.timers.start("count", node.now_ns + COUNT_INTERVAL_NS)
+        for group in [replica.id for replica in self._replicas.values() if replica.log.is_active]:
+            self._replicas.use(group).shard_sizes.count_if_due(self._node.map, self.beat)
+            self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS)
 
 
-def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
-    config = node.config
-    cpu, idle_cores = config.cpu()
-    return Heartbeat(
-        config.id,
-        config.incarnation,
-        config.run,
-        zone=config.zone,
-        weight=config.weight,
-        version=config.version,
-        value_bytes_max=node.sizes.value,
-        map_version=node.map.map_version,
-        clock_ms=config.clock(),
-        trouble=node.trouble,
-        groups=[_report(replica, node) for replica in replicas],
-        cpu=cpu,
-        idle_cores=idle_cores,
-        disk=config.disk(),
-        disk_fault=node.disk_fault,
-        disk_wait_ms=node.disk_wait_ms,
-        faster_than=node.faster_than,
-        leaving=node.is_leaving,
-        cluster=node.map.cluster,
-        machines=config.machines(),
-        server=config.server(),
-        forbidden=config.forbidden(),
-        strains=node.resource_problems,
-        max_payload=node.payload.own_bytes,
-        oversized_bytes=node.payload.oversized_bytes(node.now_ns),
-        queue_weights=node.queue_weights,
-        wants_relays=node.wants_relays,
-        is_short_of_subscriptions=node.is_short_of_subscriptions,
-    )
-
-
-def _report(replica: Replica, node: Context) -> ReplicaReport:
-    log, store, amnesia = replica.log, replica.store, node.amnesia_of(replica.id)
+def report_of(replica: Replica, map: ShardMap, guard: AmnesiaGuard) -> ReplicaReport:
+    log, store, amnesia = replica.log, replica.store, guard.of(replica.id)
     # Only a member is sure to keep its log until it promises another epoch (R8).
     is_member = (log.group.epoch, log.group.nonce) == log.durable_promise and log.own in log.group.members
     durable = DurableEnd(log.durable_promise[0], log.tail.base if is_member else (0, 0))
@@ -224,8 +210,8 @@ def _report(replica: Replica, node: Context) -> ReplicaReport:
         store.operations,
         log.clock_ms if log.is_active else 0,
         replica.copied,
-        replica.shard_sizes.report(node.map) if log.is_active else None,
-        None if node.awaits_stored_ends or amnesia else durable,
+        replica.shard_sizes.report(map) if log.is_active else None,
+        None if guard.awaits_stored_ends or amnesia else durable,
         amnesia,
         replica.key_memory_max,
     )
@@ -237,8 +223,9 @@ class Suspicions(TimedComponent):
     A suspicion only speeds up failover. A coordinator decides whether a node is down.
     """
 
-    def __init__(self, node: Context) -> None:
+    def __init__(self, node: Context, effects: Effects, replicas: Replicas) -> None:
         super().__init__(node)
+        self._effects, self._replicas = effects, replicas
         self._reports: dict[str, tuple[int, SuspectEvent]] = {}
         """Suspected node -> time and content of the latest report."""
 
@@ -248,7 +235,7 @@ class Suspicions(TimedComponent):
     def on_deadline(self, now_ns: int) -> None:
         for _ in self.timers.pop_due(now_ns):
             for event in self.find_silent():
-                self._node.add_effect(event)
+                self._effects.append(event)
             self.start()
 
     def find_silent(self) -> list[Publish]:
@@ -260,7 +247,7 @@ class Suspicions(TimedComponent):
         timeout_ns = KEEPALIVE_MISSES_MAX * node.knobs.keepalive_idle_ms * MILLISECOND_NS
         silent: dict[str, tuple[str, str]] = {}
         heard: set[str] = set()
-        for group, replica in node.replicas.items():
+        for group, replica in self._replicas.items():
             log = replica.log
             if log.is_active and log.progress:
                 for follower, heard_ns in log.progress.followers_heard_ns().items():

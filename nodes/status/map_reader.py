@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import StoreGet
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -20,8 +21,9 @@ CHECK_TIMEOUT_NS = 500 * MILLISECOND_NS
 
 
 class MapReader(TimedComponent):
-    def __init__(self, node: Context) -> None:
+    def __init__(self, node: Context, effects: Effects) -> None:
         super().__init__(node)
+        self._effects = effects
         self._in_flight: dict[str, int] = {}
         """Purpose ("fetch", "read", "check" or "refresh") -> correlation of the read in flight."""
         self._fetched_ns = 0
@@ -81,8 +83,8 @@ class MapReader(TimedComponent):
             self._start_read("refresh", CHECK_TIMEOUT_NS)
 
     def _start_read(self, name: str, timeout_ns: int) -> None:
-        self._in_flight[name] = self._node.next_correlation()
-        self._node.add_effect(StoreGet(self._in_flight[name], "map"))
+        self._in_flight[name] = self._effects.next_correlation()
+        self._effects.append(StoreGet(self._in_flight[name], "map"))
         self.timers.start(name, self._node.now_ns + timeout_ns)
 
     def on_answer(self, correlation: int, failure: str | None, version: int) -> None:

@@ -12,10 +12,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
+from bus_kv.core.effects import Effects
+from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.heartbeat import PROBE, Heartbeat, decode_heartbeat
 from bus_kv.protocol.shard_map import NodeState, suspect_after_ns
 from nodes.context import Context
+from nodes.replica import Replicas
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import suspicion_of
 
@@ -36,8 +39,8 @@ class Peer:
 
 
 class PeerProber:
-    def __init__(self, node: Context) -> None:
-        self._node = node
+    def __init__(self, node: Context, effects: Effects, replicas: Replicas, calls: NodeCalls) -> None:
+        self._node, self._effects, self._replicas, self._calls = node, effects, replicas, calls
         self.peers: dict[str, Peer] = {}
         """The other nodes that NATS is assumed to deliver requests to."""
 
@@ -55,14 +58,14 @@ class PeerProber:
         if body is None:
             del self.peers[id]
             if peer.followed_in:
-                self._node.add_effect(suspicion_of(self._node, id, peer.followed_in, "no responders"))
+                self._effects.append(suspicion_of(self._node, id, peer.followed_in, "no responders"))
         elif (beat := decode_heartbeat(body)).node == id:
             self.on_heartbeat(beat)
 
     def check(self) -> None:
         """Probe the watched nodes that are silent, and suspect a primary that has not replied. Call it regularly."""
         node, followed, strays = self._node, dict[str, str](), self._strays()
-        for group, replica in node.replicas.items():
+        for group, replica in self._replicas.items():
             follower = replica.log.follower
             if replica.log.status is Status.FOLLOWING and (peer := self.peers.get(follower.primary)):
                 followed[follower.primary] = group
@@ -75,9 +78,9 @@ class PeerProber:
                 continue
             is_overdue = silence_ns >= suspect_after_ns(node.map, node.knobs)
             if peer.followed_in and is_overdue and self._is_silent(peer):
-                node.add_effect(suspicion_of(node, id, peer.followed_in, NO_REPLY))
+                self._effects.append(suspicion_of(node, id, peer.followed_in, NO_REPLY))
             peer.probed_ns = peer.probed_ns or node.now_ns
-            node.calls.send(id, PROBE, partial(self._on_probed, id, peer))
+            self._calls.send(id, PROBE, partial(self._on_probed, id, peer))
 
     def frozen(self) -> list[Peer]:
         """Return the nodes that get requests and do not answer them.
@@ -98,5 +101,4 @@ class PeerProber:
         ]
 
     def _is_silent(self, peer: Peer) -> bool:
-        node = self._node
-        return 0 < peer.probed_ns <= node.now_ns - SILENCE_NS - node.map.round_trip_ms * MILLISECOND_NS
+        return 0 < peer.probed_ns <= self._node.now_ns - SILENCE_NS - self._node.map.round_trip_ms * MILLISECOND_NS

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from typing import Any
 
-from bus_kv.core.loads import MeasuredLoad
+from bus_kv.core.counters import Endpoint
+from bus_kv.core.loads import Loads, MeasuredLoad
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import status
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
@@ -23,7 +25,10 @@ from bus_kv.protocol.shard_map import (
     settings_of,
 )
 from nodes.context import Context
-from nodes.status.heartbeats import Beats, heartbeat_of
+from nodes.payload import PayloadLimits
+from nodes.replica import Replicas
+from nodes.samples import Samples
+from nodes.status.heartbeats import Beats
 from nodes.status.readiness import amnesia_trouble, why_not_ready
 
 HOT_FACTOR = 2
@@ -32,29 +37,29 @@ HOT_LOAD_MIN = 100
 """Operations per second below which HOT_FACTOR does not apply."""
 
 
-def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> status.Health:
+def health(
+    node: Context, silent: dict[str, str], store_trouble: str, beats: Beats, peers: Beats, payload: PayloadLimits
+) -> status.Health:
     """`silent` maps the groups that do not answer this node to the reason. `beats` has the polled heartbeats."""
     groups = node.map.groups.values()
-    short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
-    not_served = [reason for group in groups for reason in _primary_reasons(node, group, beats)]
+    short = {g.id: text for g in groups if (text := _lack_of_copies(node.map, g, beats))}
+    not_served = [reason for group in groups for reason in _primary_reasons(node.map, group, beats)]
     not_served += short.values()
     if not node.map.keyspaces:
         not_served.append("the cluster has no shards yet")
     if new := [shard.id for shard in node.map.changing if shard.state is ShardState.NEW]:
         not_served.append(f"{len(new)} shards are being created: {', '.join(new[:10])}")
-    not_served += [
-        f"group {id} does not answer: {why}" for id, why in silent.items() if node.replicas.use_primary(id) is None
-    ]
-    reasons = [*not_served, *_node_reasons(node, beats)]
-    if few := [g.id for g in groups if len(g.members) < _members_wanted(node, g)]:
+    not_served += [f"group {id} does not answer: {why}" for id, why in silent.items()]
+    reasons = [*not_served, *_node_reasons(node.map, beats, peers)]
+    if few := [g.id for g in groups if len(g.members) < _members_wanted(node.map, g)]:
         which = f"{len(few)} groups: " if len(few) > 1 else "group "
         reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
     reasons += [store_trouble] if store_trouble else []
-    reasons += node.payload.reasons(beats, node.now_ns)
+    reasons += payload.reasons(beats, node.now_ns)
     return status.Health(
         status="degraded" if reasons else "ok",
         reasons=reasons,
-        warnings=[*_lowered_min_quorums(node), *_subscription_limits(beats)],
+        warnings=[*_lowered_min_quorums(node.map), *_subscription_limits(beats)],
         serving=not not_served,
         below_floor=[*short],
         node=node.config.id,
@@ -67,11 +72,11 @@ def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Bea
     )
 
 
-def _lowered_min_quorums(node: Context) -> list[str]:
+def _lowered_min_quorums(map: ShardMap) -> list[str]:
     lowered = [
         f"keyspace {name} has min_copies {k.min_quorum}: QUORUM may be acknowledged by {k.min_quorum} of its "
         f"{k.replication_factor} replicas, so the loss of a minority of the disks can lose writes"
-        for name, k in sorted(node.map.keyspaces.items())
+        for name, k in sorted(map.keyspaces.items())
         if k.min_quorum < majority(k.replication_factor)
     ]
     return lowered[:10]
@@ -82,12 +87,12 @@ def _subscription_limits(beats: Beats) -> list[str]:
     return [f"{status.SUBSCRIPTIONS_WARNING} of {limited}, so more plain requests are forwarded"] if limited else []
 
 
-def _node_reasons(node: Context, beats: Beats) -> list[str]:
+def _node_reasons(map: ShardMap, beats: Beats, peers: Beats) -> list[str]:
     """Return the problems of all nodes, including those that no coordinator has noticed yet."""
     reasons = []
-    for id, known in sorted(node.map.nodes.items()):
+    for id, known in sorted(map.nodes.items()):
         beat = beats.get(id)
-        troubles = _troubles(known, beat or node.peers.get(id), node.map)
+        troubles = _troubles(known, beat or peers.get(id), map)
         if beat is None and known.state is not NodeState.DOWN:
             troubles.append(status.SILENT_TROUBLE)
         elif beat is not None and beat.incarnation != known.incarnation:
@@ -116,37 +121,37 @@ def clock_trouble(node: Node) -> str:
     return f"has a clock that is {off} {where} most others" if node.clock_ahead_ms else ""
 
 
-def unserved_shards(node: Context) -> int:
+def unserved_shards(map: ShardMap) -> int:
     groups = [
         group.id
-        for group in node.map.groups.values()
-        if _primary_reasons(node, group, None) or _lack_of_copies(node, group, None)
+        for group in map.groups.values()
+        if _primary_reasons(map, group, None) or _lack_of_copies(map, group, None)
     ]
-    return sum([len(node.map.shards_of(id)) for id in groups])
+    return sum([len(map.shards_of(id)) for id in groups])
 
 
-def missing_replicas(node: Context) -> int:
+def missing_replicas(map: ShardMap) -> int:
     """Return the total number of members that the groups lack."""
-    return sum([_missing(node, group, {}) for group in node.map.groups.values()])
+    return sum([_missing(map, group, {}) for group in map.groups.values()])
 
 
-def _missing(node: Context, group: Group, beats: Beats) -> int:
+def _missing(map: ShardMap, group: Group, beats: Beats) -> int:
     """Count the members that a group lacks. The map may still list one that is down or has another disk."""
-    up = [m for m in group.members if not _absence(node, m, None)]
+    up = [m for m in group.members if not _absence(map, m, None)]
     present = [m for m in up if m.node not in beats or beats[m.node].incarnation == m.incarnation]
-    return max(_members_wanted(node, group) - len(present), 0)
+    return max(_members_wanted(map, group) - len(present), 0)
 
 
-def _members_wanted(node: Context, group: Group) -> int:
-    return min(group.factor, len(node.map.nodes))
+def _members_wanted(map: ShardMap, group: Group) -> int:
+    return min(group.factor, len(map.nodes))
 
 
-def _primary_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
+def _primary_reasons(map: ShardMap, group: Group, beats: Beats | None) -> list[str]:
     """Return why a group has no active primary, according to the map and to the heartbeat poll if there is one."""
     if group.state is not GroupState.ACTIVE:
         return [f"group {group.id} is {group.state}"]
     primary = group.member(group.primary)
-    if absence := _absence(node, primary, beats) if primary else "is not a member":
+    if absence := _absence(map, primary, beats) if primary else "is not a member":
         return [f"primary {group.primary} of group {group.id} {absence}"]
     if beats is not None:
         report = beats[group.primary].report(group.id)
@@ -155,19 +160,19 @@ def _primary_reasons(node: Context, group: Group, beats: Beats | None) -> list[s
     return []
 
 
-def _lack_of_copies(node: Context, group: Group, beats: Beats | None) -> str:
+def _lack_of_copies(map: ShardMap, group: Group, beats: Beats | None) -> str:
     """Return why a group has too few members for QUORUM in some keyspace (R13), or "" if it has enough."""
-    absent = [m.node for m in group.members if _absence(node, m, beats)]
+    absent = [m.node for m in group.members if _absence(map, m, beats)]
     present = len(group.members) - len(absent)
     if present >= max(group.quorum, default_min_quorum(group)):
         return ""
-    needed = max(group.quorum, min_quorums(group, node.map)[-1])
-    return below_min_quorum(group, node.map, needed, absent) if present < needed else ""
+    needed = max(group.quorum, min_quorums(group, map)[-1])
+    return below_min_quorum(group, map, needed, absent) if present < needed else ""
 
 
-def _absence(node: Context, member: Member, beats: Beats | None) -> str:
+def _absence(map: ShardMap, member: Member, beats: Beats | None) -> str:
     """Return why a member is unavailable, or "" if it is available."""
-    known = node.map.nodes.get(member.node)
+    known = map.nodes.get(member.node)
     if known is None or known.state not in (NodeState.UP, NodeState.DRAINING):
         return "is not up"
     here = known if beats is None else beats.get(member.node)
@@ -178,12 +183,12 @@ def _absence(node: Context, member: Member, beats: Beats | None) -> str:
     return ""
 
 
-def samples(node: Context, since_s: int) -> dict[str, Any]:
+def samples(node: Context, replicas: Replicas, recent: Samples, since_s: int) -> dict[str, Any]:
     """Return this node's recent load, its use of the machine, and the lag of the replicas that it leads."""
     # A replica counts as empty until its first acknowledgement in an epoch. That is not its lag.
     lags = {
         id: {name: lag for name, lag in replica.log.lags().items() if lag < max(replica.log.last[1], 1)}
-        for id, replica in node.replicas.items()
+        for id, replica in replicas.items()
         if replica.log.is_active
     }
     return {
@@ -191,15 +196,21 @@ def samples(node: Context, since_s: int) -> dict[str, Any]:
         "time_ms": node.now_ns // MILLISECOND_NS,
         **node.config.usage(),
         "lag": lags,
-        **node.samples.page(since_s, node.sizes.message // 8),  # JSON may be six times as large
+        **recent.page(since_s, node.sizes.message // 8),  # JSON may be six times as large
     }
 
 
-def stats(node: Context, suspects: list[status.Suspect]) -> status.ClusterStats:
-    beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
+def stats(
+    node: Context,
+    beats: Beats,
+    loads: Loads,
+    endpoints: Collection[Endpoint],
+    suspects: list[status.Suspect],
+    dropped: dict[str, int],
+) -> status.ClusterStats:
     replicas = Counter(m.node for group in node.map.groups.values() for m in (*group.members, *group.learners))
-    nodes = [_node_stats(node, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
-    groups = [_group_stats(node, group, beats) for group in node.map.groups.values()]
+    nodes = [_node_stats(node.map, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
+    groups = [_group_stats(node.map, group, beats, loads) for group in node.map.groups.values()]
     return status.ClusterStats(
         total_nodes=len(nodes),
         healthy_nodes=sum(n.state == "up" for n in nodes),
@@ -208,28 +219,28 @@ def stats(node: Context, suspects: list[status.Suspect]) -> status.ClusterStats:
         keys=sum(s.keys or 0 for s in groups),
         bytes=sum(s.bytes or 0 for s in groups),
         map_version=node.map.map_version,
-        average_latency_ms=_average_latency_ms(node),
+        average_latency_ms=_average_latency_ms(endpoints),
         groups=groups,
-        shards=_shard_stats(node, beats),
+        shards=_shard_stats(node, beats, loads),
         nodes=nodes,
         suspects=suspects,
-        dropped=node.dropped.counts,
+        dropped=dropped,
     )
 
 
-def _average_latency_ms(node: Context) -> float | None:
+def _average_latency_ms(endpoints: Collection[Endpoint]) -> float | None:
     """Return this node's mean reply time since it started."""
-    requests = sum(e.requests for e in node.endpoints.values())
-    total_ns = sum(e.processing_ns for e in node.endpoints.values())
+    requests = sum(e.requests for e in endpoints)
+    total_ns = sum(e.processing_ns for e in endpoints)
     return round(total_ns / requests / 1e6, 3) if requests else None
 
 
-def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> status.NodeStats:
-    known = node.map.nodes[id]
+def _node_stats(map: ShardMap, id: str, beat: Heartbeat | None, replicas: int) -> status.NodeStats:
+    known = map.nodes[id]
     return status.NodeStats(
         id=id,
         state=known.state.value,
-        trouble="; ".join(_troubles(known, beat, node.map)) or None,
+        trouble="; ".join(_troubles(known, beat, map)) or None,
         zone=known.zone,
         version=beat.version if beat else None,
         replicas=replicas,
@@ -239,7 +250,7 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
     )
 
 
-def _shard_stats(node: Context, beats: Beats) -> list[status.ShardStats]:
+def _shard_stats(node: Context, beats: Beats, loads: Loads) -> list[status.ShardStats]:
     shards = []
     for group in node.map.groups.values():
         report = _report(group, group.member(group.primary), beats)
@@ -247,7 +258,7 @@ def _shard_stats(node: Context, beats: Beats) -> list[status.ShardStats]:
         for shard in node.map.shards_of(group.id):
             keys, size, operations = (None, None, None) if sizes is None else sizes.get(shard.id, (0, 0, 0))
             state: ShardStatus = group.state.value if shard.state is ShardState.OK else "frozen"
-            load = _rate(node.loads.of_shard(shard))
+            load = _rate(loads.of_shard(shard))
             roles = group.id, group.primary, group.epoch
             shards.append(status.ShardStats(shard.id, *roles, state, keys, size, operations, load, hot=False))
     mean = sum([shard.load or 0 for shard in shards]) / max(len(shards), 1)
@@ -262,15 +273,15 @@ def _rate(load: MeasuredLoad | None) -> float | None:
     return None if load is None or load.operations_s is None else round(load.operations_s, 1)
 
 
-def _group_stats(node: Context, group: Group, beats: Beats) -> status.GroupStats:
+def _group_stats(map: ShardMap, group: Group, beats: Beats, loads: Loads) -> status.GroupStats:
     report = _report(group, group.member(group.primary), beats)
-    missing = _missing(node, group, beats)
+    missing = _missing(map, group, beats)
     return status.GroupStats(
         id=group.id,
         primary=group.primary,
         epoch=group.epoch,
         state=group.state.value,
-        members_wanted=_members_wanted(node, group),
+        members_wanted=_members_wanted(map, group),
         missing=missing,
         under_replicated=missing > 0,
         keys=report.keys if report else None,
@@ -279,8 +290,8 @@ def _group_stats(node: Context, group: Group, beats: Beats) -> status.GroupStats
         commit_seq=report.commit_seq if report else None,
         flushed_seq=report.flushed if report else None,
         operations=report.operations if report else None,
-        load=_rate(node.loads.of(group.id)),
-        shards=len(node.map.shards_of(group.id)),
+        load=_rate(loads.of(group.id)),
+        shards=len(map.shards_of(group.id)),
         replicas=[_replica_stats(group, member, report, beats) for member in (*group.members, *group.learners)],
     )
 

@@ -12,7 +12,6 @@ from bus_kv.errors import BusKVError
 from bus_kv.protocol.amnesia import DurableEnd
 from coordinator.groups.log_ends import LogEndRecorder
 from nodes.node import NodeMachine
-from nodes.status.heartbeats import heartbeat_of
 from tests.simulation.planted import disks as planted
 from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator.process import Process
@@ -185,7 +184,7 @@ def test_with_the_others_up_the_amnesia_ends_by_itself(victim: int) -> None:
     assert cluster.forget(node, image, is_whole_disk=False)
     cluster.start_node(node)
     assert isinstance(node.machine, NodeMachine)
-    assert node.machine.amnesia
+    assert node.machine.amnesia_guard.groups
     story.until(lambda: cluster.is_at_rest and not disk_of(node).amnesia, seconds=3)
     assert read(story, "apple") == b"1"
     check_groups(cluster)
@@ -274,7 +273,7 @@ def test_a_heartbeat_with_an_impossible_end_raises_no_alarm() -> None:
     story = Story(nodes=1)
     cluster, node = story.cluster, story.cluster.nodes[0]
     assert isinstance(node.machine, NodeMachine)
-    beat = heartbeat_of(node.machine, node.machine.replicas.values())
+    beat = node.machine.heartbeat()
     beat.groups[0].durable = DurableEnd(10**9, (10**9, 10**9))
     node.crash()
     cluster.bus.publish(story.client, cluster.subjects.heartbeat("n1"), beat.encode())

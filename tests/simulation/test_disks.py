@@ -37,7 +37,9 @@ def put_s(story: Story, value: str = "1") -> float:
 
 
 def faults(story: Story) -> list[str]:
-    return [n.name for n in story.cluster.nodes if isinstance(n.machine, NodeMachine) and n.machine.disk_fault]
+    return [
+        n.name for n in story.cluster.nodes if isinstance(n.machine, NodeMachine) and n.machine.disk_watch.disk_fault
+    ]
 
 
 def members(story: Story | Move) -> list[str]:

@@ -179,7 +179,7 @@ def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None
     follow = Failover.take_role
 
     def resume(self: Failover, group: Group) -> None:
-        replica = self._node.replicas.try_use(group.id)
+        replica = self._replicas.try_use(group.id)
         own = group.primary == self._node.config.id and group.epoch == (replica and replica.log.opened_epoch)
         if replica is not None and replica.log.status is Status.NO_ROLE and own:
             replication = Progress(replica.log, 1)

@@ -123,9 +123,9 @@ def test_followers_relay_nothing_between_regions() -> None:
     followers = [machine_of(node) for node in plain.cluster.nodes if node is not plain.primary]
     plain.send(300)
     plain.send(250, every_ms=0.4)
-    before = sum([follower.endpoints["put"].requests for follower in followers])
+    before = sum([follower.requests.endpoints["put"].requests for follower in followers])
     plain.send(100, every_ms=0.4)
-    assert sum([follower.endpoints["put"].requests for follower in followers]) > before
+    assert sum([follower.requests.endpoints["put"].requests for follower in followers]) > before
 
 
 @pytest.mark.slow
@@ -134,10 +134,10 @@ def test_followers_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
     primary, followers = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]
 
     def forwarded_by_followers(ms: int, every_ms: float) -> int:
-        before = sum([machine_of(node).endpoints["put"].requests for node in followers])
+        before = sum([machine_of(node).requests.endpoints["put"].requests for node in followers])
         plain.send(ms, every_ms=every_ms)
         plain.rest(20)
-        return sum([machine_of(node).endpoints["put"].requests for node in followers]) - before
+        return sum([machine_of(node).requests.endpoints["put"].requests for node in followers]) - before
 
     plain.send(300)
     assert forwarded_by_followers(400, 2) > 0
@@ -146,10 +146,10 @@ def test_followers_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
     assert len(plain.acknowledged_ns) == len(plain.sent_ns)
 
     direct = plain.cluster.subjects.verb("put", followers[0].name)
-    before = machine_of(followers[0]).endpoints["put"].requests
+    before = machine_of(followers[0]).requests.endpoints["put"].requests
     plain.cluster.bus.publish(followers[1], direct, b'{"key":"a","value":"v"}')
     plain.rest(20)
-    assert machine_of(followers[0]).endpoints["put"].requests == before + 1
+    assert machine_of(followers[0]).requests.endpoints["put"].requests == before + 1
 
     primary.crash()
     gap_s, answered = plain.send_through_outage()

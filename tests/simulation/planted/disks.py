@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from coordinator.groups import failover
 from coordinator.groups.roles import Seals
-from nodes.context import Context
 from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.membership import Membership
 from nodes.status import disk_watch, heartbeats
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.codec import Position
     from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
-    from bus_kv.protocol.shard_map import Group, Member
+    from bus_kv.protocol.shard_map import Group, Member, ShardMap
     from nodes.kv.store import Recovered
     from nodes.replica import Replica
     from nodes.replication.log import ReplicatedLog
@@ -44,12 +43,12 @@ def all_seals_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def the_stored_ends_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AmnesiaGuard, "on_stored", lambda self, _: setattr(self._node, "awaits_stored_ends", False))
+    monkeypatch.setattr(AmnesiaGuard, "on_stored", lambda self, _: setattr(self, "awaits_stored_ends", False))
 
 
 def only_known_groups_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """A replica that is created after the loss has no amnesia."""
-    monkeypatch.setattr(Context, "may_have_forgotten", lambda *_: False)
+    monkeypatch.setattr(AmnesiaGuard, "may_have_forgotten", lambda *_: False)
 
 
 def seals_precede_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,7 +57,7 @@ def seals_precede_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def hasty(self: AmnesiaGuard) -> None:
         start(self)
-        self._node.awaits_stored_ends = False
+        self.awaits_stored_ends = False
 
     monkeypatch.setattr(AmnesiaGuard, "start", hasty)
 
@@ -78,27 +77,27 @@ def any_epoch_ends_the_amnesia(monkeypatch: pytest.MonkeyPatch) -> None:
     end = AmnesiaGuard.end_if_caught_up
 
     def hasty(self: AmnesiaGuard, log: ReplicatedLog) -> None:
-        self._node.amnesia_epoch = log.last[0] - 1 if log.follower.primary else 0
+        self.epoch = log.last[0] - 1 if log.follower.primary else 0
         end(self, log)
 
     monkeypatch.setattr(AmnesiaGuard, "end_if_caught_up", hasty)
 
 
 def promises_are_reported_before_their_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    report_of = heartbeats._report
+    report_of = heartbeats.report_of
 
-    def hasty(replica: Replica, node: Context) -> ReplicaReport:
-        report = report_of(replica, node)
+    def hasty(replica: Replica, map: ShardMap, guard: AmnesiaGuard) -> ReplicaReport:
+        report = report_of(replica, map, guard)
         return replace(report, durable=report.durable and report.durable._replace(promised=replica.log.epoch))
 
-    monkeypatch.setattr(heartbeats, "_report", hasty)
+    monkeypatch.setattr(heartbeats, "report_of", hasty)
 
 
 def any_other_disk_is_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     """A primary moves to a member that has not reported a fault yet."""
 
     def at_once(self: disk_watch.DiskWatch, beat: Heartbeat) -> None:
-        if beat.disk_fault and not self._node.disk_fault:
+        if beat.disk_fault and not self.disk_fault:
             self._compare(self._node.now_ns)
 
     monkeypatch.setattr(disk_watch.DiskWatch, "on_heartbeat", at_once)

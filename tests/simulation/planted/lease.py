@@ -43,7 +43,7 @@ def a_second_seal_reports_no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def forget(self: Failover, seal: Seal, reply: Reply[Sealed]) -> None:
         on_seal(self, seal, reply)
-        self._node.replicas[seal.record.id].log.lease._granted_until_ns = 0
+        self._replicas[seal.record.id].log.lease._granted_until_ns = 0
 
     monkeypatch.setattr(Failover, "on_seal", forget)
 

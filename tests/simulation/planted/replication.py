@@ -163,7 +163,7 @@ def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None
     on_seal = Failover.on_seal
 
     def short(self: Failover, seal: Seal, reply: Callable) -> None:
-        held = self._node.replicas.try_use(seal.record.id)
+        held = self._replicas.try_use(seal.record.id)
         durable = [e.end for e in held.log.tail.entries if e.end[1] <= held.log.durable_seq] if held else []
 
         def tell(answer: Any) -> None:

@@ -500,12 +500,12 @@ class Cluster:
 def _restore(machine: NodeMachine, disk: Disk) -> None:
     """Load a node's disk into its machine, as the real process does at start."""
     disk.check_end()
-    machine.amnesia.update(disk.amnesia)
+    machine.amnesia_guard.groups.update(disk.amnesia)
     if disk.map is not None:
         machine.restore_map(disk.map)
     if disk.lacks_detached_range(disk.state.marks):
         raise Violation(f"H7: {machine.config.id} cannot start: its log gains a detached range that is gone")
-    machine.detached_ranges.update(disk.state.detached_ranges)
+    machine.disk.detached_ranges.update(disk.state.detached_ranges)
     for row in disk.replicas.values():
         state = disk.state.group(row.group)
         replica = machine.membership.restore(row, Recovered(state.mark, [*state.clients.items()]))

@@ -14,7 +14,7 @@ ALERTS = (ROOT / "observability/alerts.yml").read_text().split("- alert: ")[1:]
 REASONS = {
     "bus_kv/tools/cli/upgrade.py": ["summary_of"],
     "bus_kv/tools/cli/restart.py": ["_warnings", "_reasons", "_reasons_of"],
-    "nodes/context.py": ["trouble"],
+    "nodes/disk.py": ["trouble"],
     "nodes/status/map_reader.py": ["_trouble"],
     "nodes/payload.py": ["reasons"],
     "nodes/status/readiness.py": ["why_not_ready", "_waits_for", "amnesia_trouble"],

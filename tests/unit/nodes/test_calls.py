@@ -206,7 +206,7 @@ def test_a_bad_request_fails_only_itself_and_each_reply_is_counted() -> None:
     results = {name: reply.get("code") or reply["version"] for name, reply in caller.replies.items()}
     bad = {"junk": "MALFORMED_REQUEST", "other": "FORBIDDEN", "empty": "MALFORMED_REQUEST"}
     assert results == {"a": [2, 1], "b": [2, 2], "c": [2, 3], **bad}
-    assert (caller.node.endpoints["put"].requests, caller.node.endpoints["put"].failures) == (6, 3)
+    assert (caller.node.requests.endpoints["put"].requests, caller.node.requests.endpoints["put"].failures) == (6, 3)
     assert (caller.node.gateway.outstanding, caller.node.gateway._bytes) == (0, 0)
 
 

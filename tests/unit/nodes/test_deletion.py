@@ -82,7 +82,7 @@ def test_another_group_of_that_id_begins_when_nothing_is_left_of_the_old_one() -
     assert holder.store_says(RECREATED) == ["g"]
     (drop,) = [effect for effect in holder.turn()[0] if isinstance(effect, Drop)]
     assert "g" not in holder.node.replicas
-    holder.node._disk_queries.pop(drop.ticket)(None)
+    holder.node.disk.queries.pop(drop.ticket)(None)
     assert holder.node.replicas.use("g").log.promised == (3, "t")
 
 

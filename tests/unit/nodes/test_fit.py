@@ -8,6 +8,7 @@ import cbor2
 import pytest
 
 from bus_kv.core.disk import Unread
+from bus_kv.core.effects import Effects
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
@@ -55,7 +56,7 @@ def test_kept_replies_are_shared_and_bounded_in_size_and_time() -> None:
     node: Any = SimpleNamespace(
         now_ns=0, sizes=SIZES, knobs=Knobs(parked_bytes_max=1000), config=SimpleNamespace(secret=b"secret")
     )
-    transport, bodies = Transport(node), [bytes([i]) * 100 for i in range(12)]
+    transport, bodies = Transport(node, Effects()), [bytes([i]) * 100 for i in range(12)]
 
     def kept(numbers: list[int]) -> list[bytes]:
         return [piece for number in numbers if (piece := transport.piece(FetchPiece(number, 0)).piece)]

@@ -11,8 +11,6 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import to_document
 from nodes.kv.locks import locked_by_another
-from nodes.status.heartbeats import heartbeat_of
-from nodes.status.reports import health
 from tests.support.gateway import Gateway
 from tests.support.maps import a_map
 
@@ -48,11 +46,11 @@ def test_health_stops_reporting_a_silent_group_once_it_is_deleted() -> None:
     gateway.node.step(Responded(gateway.asked[0], None), gateway.now_ns)
     missed = "group g1 does not answer: no responders"
     node = gateway.node
-    beats = {"n4": heartbeat_of(node, [])}  # a heartbeat poll always includes the node itself
-    assert missed in health(node, node.gateway.peers.silent_groups, "", beats).reasons
+    beats = {"n4": node.heartbeat(has_groups=False)}  # a heartbeat poll always includes the node itself
+    assert missed in node.health("", beats).reasons
     map = a_map(version=2, last_epoch=2)
     gateway.node.step(Stored(0, 1, to_document(map)), gateway.now_ns)
-    assert health(node, node.gateway.peers.silent_groups, "", beats).serving
+    assert node.health("", beats).serving
 
 
 def test_a_late_reply_cancels_the_retry_that_is_about_to_be_sent() -> None:
@@ -83,7 +81,7 @@ def test_a_reply_with_a_failure_of_no_operation_is_dropped() -> None:
     failures = [[1, {"code": "CONFLICT"}]]
     reply = {"outcomes": bytes([b.REPLACED]), "epochs": 1, "seqs": 1, "failures": failures}
     gateway.node.step(Responded(gateway.asked[0], encode_cbor({"batch": reply})), gateway.now_ns)
-    assert (gateway.answers, gateway.node.dropped.counts) == ([], {"answer": 1})
+    assert (gateway.answers, gateway.node.effects.dropped.counts) == ([], {"answer": 1})
 
 
 def test_operations_of_a_batch_on_a_locked_key_are_retried_together() -> None:
@@ -106,11 +104,11 @@ def test_operations_of_a_batch_on_a_locked_key_are_retried_together() -> None:
 def test_a_client_name_that_an_error_reveals_is_not_used_again() -> None:
     """Otherwise the caller could use up the request ids of other users (K5)."""
     gateway = Gateway()
-    name, _ = gateway.node.request_ids.next()
+    name, _ = gateway.node.requests.request_ids.next()
     request = DataRequest("put", "default", None, None, Batch(bytes([b.PUT]), [b"k"], [b"v"]))
     gateway.node.gateway.start(request, gateway.now_ns, gateway.answers.append)
     gateway.later(0)
     gateway.later(60 * SECOND_NS)
     [unknown] = gateway.answers
     assert unknown.request_id.startswith(f"{name}:")
-    assert gateway.node.request_ids.next()[0] != name
+    assert gateway.node.requests.request_ids.next()[0] != name

@@ -16,7 +16,6 @@ from nodes.context import NodeConfig
 from nodes.kv.store import Recovered
 from nodes.node import NodeMachine
 from nodes.replication.local_log import Status
-from nodes.status.reports import stats
 from tests.support.maps import a_group, a_map, a_node
 
 A, B, C = Member("a", "i"), Member("b", "i"), Member("c", "i")
@@ -117,4 +116,4 @@ def test_stats_omit_a_replica_that_awaits_removal() -> None:
     former = Former()
     former.read_map(WITHOUT)
     assert former.has_data
-    assert [node.replicas for node in stats(former.node, []).nodes] == [1, 1, 0]
+    assert [node.replicas for node in former.node.stats().nodes] == [1, 1, 0]

@@ -68,7 +68,7 @@ def test_deferred_work_with_effects_requests_another_turn(monkeypatch: pytest.Mo
     node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     assert not node.run_deferred(SECOND_NS)
     question = Lookup("g1", [], [b"k"])
-    monkeypatch.setattr(node.replicas, "run_deferred", lambda: node.query_disk(question, lambda *_: None))
+    monkeypatch.setattr(node.replicas, "run_deferred", lambda: node.disk.query(question, lambda *_: None))
     assert node.run_deferred(SECOND_NS)
     assert node.take_ready(SECOND_NS).effects == [question]
 

@@ -44,6 +44,6 @@ def test_a_query_whose_disk_is_late_is_answered_once_at_its_deadline():
     replies = [e.body for e in effects if isinstance(e, Publish) and e.subject == "inbox"]
     assert [json.loads(reply).get("code") for reply in replies] == ["SHARD_UNAVAILABLE"]
     assert [e.failure for e in effects if isinstance(e, Span)] == ["SHARD_UNAVAILABLE"]
-    counts = {name: durations.count for name, durations in node.operations.items()}
+    counts = {name: durations.count for name, durations in node.requests.durations.items()}
     assert counts == {("history", "quorum", "SHARD_UNAVAILABLE"): 1}
     assert not node.is_busy

@@ -197,10 +197,8 @@ def test_a_reply_fits_into_the_smallest_message(codec: Codec, filler: bytes) -> 
         for i in range(20):
             node.serve([bytes([i]).ljust(KEY_BYTES_MAX, filler)] * (20 - i), ms=1 + i)
         assert len(node.close()["keys"]) == 20
-    context = SimpleNamespace(
-        config=SimpleNamespace(id="n1", usage=dict), now_ns=node.now_ns, replicas={}, samples=node.samples, sizes=sizes
-    )
-    reply = views.samples(cast("Any", context), 0)
+    context = SimpleNamespace(config=SimpleNamespace(id="n1", usage=dict), now_ns=node.now_ns, sizes=sizes)
+    reply = views.samples(cast("Any", context), cast("Any", {}), node.samples, 0)
     assert reply["more"]
     assert len(encode_body(codec, reply)) <= sizes.message
 

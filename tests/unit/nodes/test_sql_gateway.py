@@ -15,7 +15,8 @@ from bus_kv.protocol.codec import Codec
 from bus_kv.protocol.requests import SqlRequest
 from bus_kv.protocol.shard_map import ShardState
 from bus_kv.subjects import Subjects
-from nodes.context import Context, NodeConfig
+from nodes.context import NodeConfig
+from nodes.node import NodeMachine
 from nodes.sql.query import SqlGateway
 from tests.support.maps import PREFIX, WHOLE, a_group, a_map, a_shard
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 LOW, HIGH = [WHOLE[0], PREFIX + b"m"], [PREFIX + b"m", WHOLE[1]]
 
 
-class Asker(Context):
+class Asker(NodeMachine):
     """Node n0 has begun a query. Shard s2 moves from g1 on n1 to g2 on n2."""
 
     def __init__(self, *, is_map_current: bool = True) -> None:
@@ -40,7 +41,9 @@ class Asker(Context):
         )
         self._is_map_current = is_map_current
         self.replies: list[Any] = []
-        self.sql = SqlGateway(self, cast("MapReader", self))
+        self.sql = SqlGateway(
+            self, self.effects, self.disk, self.calls, self.sql.source, cast("MapReader", self), self.stats
+        )
         self.sql.start(SqlRequest("FROM kv"), Codec.JSON, self.replies.append)
         self.want_rows()
 
@@ -52,8 +55,8 @@ class Asker(Context):
         self.sql.on_rows_wanted(RowsWanted(sql.ticket, 1, "kv", ["key"], [], ["kv"]))
 
     def take(self, kind: type) -> list[Any]:
-        taken = [effect for effect in self._effects if isinstance(effect, kind)]
-        self._effects = [effect for effect in self._effects if not isinstance(effect, kind)]
+        taken = [effect for effect in self.effects if isinstance(effect, kind)]
+        self.effects[:] = [effect for effect in self.effects if not isinstance(effect, kind)]
         return taken
 
     def begin(self, g1: list[bytes], g2: list[bytes], map_version: int = 1) -> None:
@@ -71,7 +74,7 @@ class Asker(Context):
         [feed] = self.take(Feed)
         assert feed.piece is None
         assert [cbor2.loads(end.body)["type"] for end in self.take(Publish)] == ["sql_end"] * 2
-        self._disk_queries.pop(feed.ticket)(Failed("stopped"))
+        self.disk.queries.pop(feed.ticket)(Failed("stopped"))
         self.now_ns += SECOND_NS
         self.sql.on_deadline(self.now_ns)
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Responded
 from bus_kv.core.node_calls import NO_ANSWER, REQUESTS_MAX, NodeCalls
 from bus_kv.protocol.codec import decode_cbor
@@ -20,19 +21,16 @@ if TYPE_CHECKING:
 REQUEST, COUNT = CountKeys("g1", ALL_TOKENS), KeyCount(5)
 
 
-class Server:
+class Server(Effects):
     def __init__(self, has_detector: bool = True) -> None:
+        super().__init__()
         self.now_ns = 0
-        self.sent: list[Any] = []
+        self.sent: list[Any] = self
         self.problems: list[str] = []
         self.replies: list[KeyCount | Refused] = []
-        self.calls = NodeCalls(self, Subjects(), 100, self.on_unreachable if has_detector else None)
-
-    def next_correlation(self) -> int:
-        return len(self.sent)
-
-    def add_effect(self, effect: object) -> None:
-        self.sent.append(effect)
+        self.calls = NodeCalls(
+            lambda: self.now_ns, self, Subjects(), 100, self.on_unreachable if has_detector else None
+        )
 
     def drop(self, kind: str, error: BusKVError) -> None:
         self.problems.append("malformed")
