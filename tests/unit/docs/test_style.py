@@ -1,6 +1,7 @@
 """The rules of docs/contributing.md that no linter has, and the proof that the type checker knows the protocol."""
 
 import ast
+import re
 import shutil
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documents import ROOT, SOURCES
+from tests.support.documents import DOCUMENTS, ROOT, SOURCES
 
 PACKAGES = ("bus_kv", "nodes", "coordinator", "observability")
 CODE = {
@@ -36,6 +37,29 @@ MISSPELLINGS = [
 ]
 """(file, correct text, mistake): fields, types of messages and shapes of results."""
 
+RETIRED_WORDS = {
+    "takeover": "failover",
+    "hand-?over": "handoff",
+    "giver": "donor",
+    "witness": "recorded log end",
+    "lookout": "prober",
+    "tenure": "ephemeral keys",
+    "roll call": "heartbeat poll",
+    "bundle": "multi-transaction batch",
+    "carrier": "transit group",
+    "chore": "background task",
+    "heir": "survivor or inheritor",
+    "home (group|key)": "deciding group or key",
+    "impatient": "memory-only",
+    "lane": "send queue",
+    "linger": "batching delay",
+    "sweep": "pass",
+    "taker": "recipient",
+    "strain": "resource problem",
+}
+WIRE_NAME = re.compile(r'["`.](takeover|taker|strain|impatient)|(takeovers|taker|strains)[:=]|takeover-g')
+"""These stay as fields and in quotes (docs/architecture.md, "Glossary")."""
+
 
 def own_returns(node: ast.AST) -> Iterator[ast.Return]:
     for child in ast.iter_child_nodes(node):
@@ -60,6 +84,15 @@ def test_a_function_without_a_result_returns_no_call():
 def test_no_two_classes_share_a_name():
     names = Counter(n.name for text in CODE.values() for n in ast.parse(text).body if isinstance(n, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1] == []
+
+
+def test_code_and_documents_use_no_retired_word():
+    texts = CODE | {str(path.relative_to(ROOT)): path.read_text() for path in DOCUMENTS}
+    found = []
+    for name, text in texts.items():
+        words = " " + " ".join(re.findall(r"[A-Z]?[a-z-]+|[A-Z]+", WIRE_NAME.sub("", text))).lower()
+        found += [(name, old, new) for old, new in RETIRED_WORDS.items() if re.search(rf" {old}(e?s)?\b", words)]
+    assert found == []
 
 
 @pytest.mark.slow
