@@ -15,7 +15,7 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Publish, Received
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
-from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
+from bus_kv.protocol.codec import EPOCH, SEQ, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import replication
 from bus_kv.protocol.messages.base import (
     EPOCHS_AHEAD_MAX,
@@ -136,7 +136,7 @@ class Dispatcher:
                 records = [group_to_document(replica.log.group) for replica in self.replicas.values()]
                 reply(Remembered(to_document(self.node.map), records))
             case ListCopies():
-                logs = [r.log for r in self.replicas.values() if r.log.last[1] or r.log.base_seq]
+                logs = [r.log for r in self.replicas.values() if r.log.last[SEQ] or r.log.base_seq]
                 reply(Copies([Copy(log.group.id, log.epoch, log.last, log.time_ms, log.is_whole) for log in logs]))
             case Hello():
                 if request.run != self.node.config.run:
@@ -174,7 +174,7 @@ class Dispatcher:
         self.replicas.dirty[replica.id] = replica
         try:
             append = shaped(decode_cbor(message.body), replication.AppendEntries)
-            if append.epoch != replica.log.promised[0]:
+            if append.epoch != replica.log.promised[EPOCH]:
                 self._check_epoch(append.epoch)
             replica.log.follower.on_append(append)
         except MalformedRequest as error:

@@ -24,7 +24,7 @@ from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import shard_map
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.codec import codec_of, context_in, encode_cbor, unshaped
+from bus_kv.protocol.codec import EPOCH, codec_of, context_in, encode_cbor, unshaped
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages.base import T, bind, to_wire
 from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
@@ -386,7 +386,7 @@ class NodeMachine(Context):
 
     def _role_change(self, replica: Replica) -> list[str]:
         """Return a log line if the replica has become primary or follower of a new epoch."""
-        log, epoch = replica.log, replica.log.promised[0]
+        log, epoch = replica.log, replica.log.promised[EPOCH]
         is_stable = log.is_active or log.status is Status.FOLLOWING
         if not is_stable or self._logged_roles.get(replica.id) == (log.status, epoch):
             return []

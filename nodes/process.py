@@ -16,6 +16,7 @@ from bus_kv.core.disk import Clients, ReplicaRow, Watermark
 from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt, Span
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
+from bus_kv.protocol.codec import SEQ
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_detached
 from bus_kv.protocol.shard_map import stored_map
@@ -207,7 +208,9 @@ class NodeProcess:
             replica.log.replay(entry)
         if self._log.has_discarded(row.group):
             replica.log.discarded.schedule_report()
-        log.info("group %s restored up to seq %d, %d of them from the state", row.group, replica.log.last[1], mark.last)
+        log.info(
+            "group %s restored up to seq %d, %d of them from the state", row.group, replica.log.last[SEQ], mark.last
+        )
 
     async def _listen(self) -> None:
         id, driver, subjects = self._options.id, self._driver, self._subjects
@@ -323,7 +326,7 @@ def _can_replay(node_log: NodeLog, marks: dict[str, Watermark]) -> bool:
 def _start_of(node_log: NodeLog, group: str, last: int) -> int:
     """Return the seq that precedes the first entry ending after `last`, or `last` if there is no such entry."""
     entry = next(node_log.entries(group, after=last), None)
-    return last if entry is None else decode_entry(entry.body).previous[1]
+    return last if entry is None else decode_entry(entry.body).previous[SEQ]
 
 
 def _check_start(node_log: NodeLog, group: str, mark: Watermark, base_seq: int = 0) -> None:

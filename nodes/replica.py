@@ -25,6 +25,7 @@ from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS, REFRESH_ROOM, TAIL_BYTES_MA
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.logged import applied_count
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges, RangesChange
@@ -163,7 +164,7 @@ class Replica:
             # The commit of a new entry confirms the epoch, so no read-index round is needed.
             log.reply_when_durable(level, request.deadline_ns, request.respond, reply)
         else:
-            log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.last[1], is_read=False)
+            log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.last[SEQ], is_read=False)
 
     def _on_leased_read(self, request: Request, reply: BatchReply, _: bool) -> None:
         if not (reply.expires_at and self._awaits_expiry(request, reply.expires_at.values())):
@@ -174,7 +175,7 @@ class Replica:
         log, level = self.log, request.batch.consistency
         if level == "one":
             known_ns = min(log.fresh_ns, self.store.locks.complete_ns(request.batch))
-            reply.read = (log.tail.base[0], log.applied_seq, log.ms_since(known_ns))
+            reply.read = (log.tail.base[EPOCH], log.applied_seq, log.ms_since(known_ns))
         elif reply.expires_at and self._awaits_expiry(request, reply.expires_at.values()):
             return
         log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.applied_seq, round=round)
@@ -201,7 +202,9 @@ class Replica:
         if log.is_active:
             self._expiry.expire()
             log.advance_time(time_ms)  # the task may wait for its last batch
-        log.reply_when_confirmed("quorum", request.deadline_ns, partial(self._submit_again, request), None, log.last[1])
+        log.reply_when_confirmed(
+            "quorum", request.deadline_ns, partial(self._submit_again, request), None, log.last[SEQ]
+        )
 
     # ---- refusals ----
 
@@ -241,7 +244,7 @@ class Replica:
         """Return why a write is refused for now. Bulk writes are refused first, and refreshes last (C15)."""
         log, knobs, room = self.log, self._knobs, REFRESH_ROOM if request.batch.is_refresh else 1
         is_full = (
-            log.last[1] - log.applied_seq > room * knobs.tail_operations_max
+            log.last[SEQ] - log.applied_seq > room * knobs.tail_operations_max
             or log.tail.bytes > room * TAIL_BYTES_MAX
             or log.waiting_count > room * knobs.calls_max
         )
@@ -485,7 +488,7 @@ class Replica:
                 on_done(None)
 
         deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
-        self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[1])
+        self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[SEQ])
 
 
 def delete_prefix_batch(query: r.DeletePrefixRequest, page: ScanPage) -> Batch:

@@ -14,7 +14,7 @@ from bus_kv.errors import BusKVError, Conflict, CursorTooOld, LockTimeout, Preco
 from bus_kv.knobs import MILLISECOND_NS, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Version
-from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.codec import EPOCH, shaped
 from bus_kv.protocol.messages.watch import ChangesReply
 from bus_kv.protocol.replies import ScanReply
 from bus_kv.protocol.requests import Body, given
@@ -68,7 +68,7 @@ class Grant(NamedTuple):
 def number_of(count: Counted) -> int:
     """Return the ticket or token of an increment of COUNTER. Only lost writes lower the count, and they skip epochs."""
     assert count.version is not None
-    return count.version[0] * NUMBERS_PER_EPOCH + count.value
+    return count.version[EPOCH] * NUMBERS_PER_EPOCH + count.value
 
 
 class Contender:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec import Struct
 
@@ -22,7 +22,12 @@ if TYPE_CHECKING:
     from bus_kv.protocol.imports import Import
 
 Record: TypeAlias = tuple[bytes, int, int, int | None]
-"""(value, epoch, seq, expires_at). `expires_at` is a log time in milliseconds."""
+"""A key's record, with the indexes below. A plain tuple is cheaper to make than a named one."""
+VALUE: Final = 0
+RECORD_EPOCH: Final = 1
+RECORD_SEQ: Final = 2
+EXPIRES_AT: Final = 3
+"""A log time in milliseconds, or None."""
 Result = TypeVar("Result")
 
 
@@ -421,6 +426,9 @@ Details: TypeAlias = tuple[str | None, bool, str | None]
 """(request id, whether it names a transaction, trace id)."""
 ChangeRow: TypeAlias = tuple[int, int, bytes, bytes | None, int, int, int, int | None, Details | None]
 """(epoch, seq, token, value, kind, outcome, time_ms, expires_at, details if they are wanted)."""
+ROW_TOKEN: Final = 2
+ROW_VALUE: Final = 3
+ROW_KIND: Final = 4
 
 
 class OplogPage(NamedTuple):
@@ -448,7 +456,7 @@ class ChangesRead(DiskQuery[OplogPage]):
 
     def goes_on(self, rows: list[ChangeRow]) -> bool:
         """Return whether more rows may follow `rows`."""
-        return len(rows) >= self.limit or sum([len(row[3] or b"") for row in rows]) >= self.bytes_max
+        return len(rows) >= self.limit or sum([len(row[ROW_VALUE] or b"") for row in rows]) >= self.bytes_max
 
 
 @dataclass(slots=True)

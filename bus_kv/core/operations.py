@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.messages.events import (
     FORCED,
     ClusterOperation,
@@ -13,6 +14,7 @@ from bus_kv.protocol.messages.events import (
     TimelineStep,
 )
 from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
+from bus_kv.protocol.shard_map import SOURCE, TARGET
 from bus_kv.protocol.status import GroupStats
 
 Progress = Mapping[tuple[str, str], float | None]
@@ -40,8 +42,8 @@ def _of_shards(map: PublicMap, progress: Progress) -> Iterator[ClusterOperation]
     for shard in map.shards:
         if target := shard.to or shard.taker:
             source, step = shard.group, int(bool(shard.taker))
-            if (route := groups[shard.group].carries) and route[1] == target:
-                source, step = route[0], step + 2
+            if (route := groups[shard.group].carries) and route[TARGET] == target:
+                source, step = route[SOURCE], step + 2
             if (source, target) not in routes or step > routes[source, target][0]:
                 routes[source, target] = step, shard
     for (source, target), (step, shard) in sorted(routes.items()):
@@ -152,7 +154,7 @@ def aftermath(timeline: Timeline) -> Iterator[str]:
     if timeline.state != "completed":
         yield "the failover is not finished; see `bus-kv status`"
     if timeline.longest and timeline.unknown_from_seq:
-        start = f"from seq {timeline.unknown_from_seq} of epoch {timeline.longest[0]}"
+        start = f"from seq {timeline.unknown_from_seq} of epoch {timeline.longest[EPOCH]}"
         if timeline.cause == FORCED:
             yield f"writes {start} were only on the lost disks and are missing, even if acknowledged at quorum"
         else:

@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from bus_kv import knobs
 from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
-from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
+from bus_kv.protocol.codec import EPOCH, SEQ, Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.operations import KIND_NAMES, KINDS, OPERATIONS, kinds_where
 
 # The kinds of operation that the code names. operations.py describes them.
@@ -87,6 +87,7 @@ Condition: TypeAlias = Version | LeftOut | None
 
 Traces: TypeAlias = list[tuple[Count, Count, TraceContext]]
 """(first, end, context): the operations [first, end) of a batch belong to this trace. Ascending."""
+TRACE_CONTEXT: Final = 2
 
 CONSISTENCIES = ("one", "quorum", "all")
 
@@ -281,7 +282,7 @@ def joined(*batches: Batch) -> Batch:
         for i, ttl_ms in batch.ttls_ms.items():
             result.ttls_ms[i + shift] = ttl_ms
         if batch.traces:
-            trace = trace or batch.traces[0][2]
+            trace = trace or batch.traces[0][TRACE_CONTEXT]
     result.traces = [(0, len(result), trace)] if trace else []
     return result
 
@@ -319,7 +320,7 @@ def digests(batch: Batch) -> bytes:
     kinds, ttls_ms = batch.kinds, batch.ttls_ms
     for i, condition in batch.conditions.items():
         if kinds[i] == REFRESH and condition:  # most operations with a condition are refreshes, so format no text
-            sums[i] = (sums[i] + condition[1] + _ODD * (condition[0] + _ODD * ttls_ms[i])) & 0xFFFFFFFF
+            sums[i] = (sums[i] + condition[SEQ] + _ODD * (condition[EPOCH] + _ODD * ttls_ms[i])) & 0xFFFFFFFF
         else:
             sums[i] = crc32(repr(condition).encode(), sums[i])
     for i, ttl_ms in ttls_ms.items():
@@ -653,7 +654,7 @@ class BatchReply(Struct):
         count = len(self.outcomes)
         seqs = range(self.seqs, self.seqs + count) if isinstance(self.seqs, int) else self.seqs
         epochs = [self.epochs] * count if isinstance(self.epochs, int) else self.epochs
-        return [v if v[1] else None for v in zip(epochs, seqs, strict=True)]
+        return [v if v[SEQ] else None for v in zip(epochs, seqs, strict=True)]
 
     def to_wire(self) -> WireReply:
         wire: WireReply = {"outcomes": self.outcomes, "epochs": self.epochs, "seqs": self.seqs}

@@ -19,7 +19,7 @@ import re
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from itertools import accumulate
-from typing import Annotated, Any, NoReturn, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, NoReturn, TypeAlias, TypeVar
 
 import cbor2
 import msgspec
@@ -280,6 +280,10 @@ Position: TypeAlias = tuple[Count, Count]
 """(epoch, seq)."""
 Promise: TypeAlias = tuple[Count, Text]
 """(epoch, nonce)."""
+# The indexes of positions, versions and promises. These are plain tuples, which are cheaper to make than named ones.
+EPOCH: Final = 0
+SEQ: Final = 1
+NONCE: Final = 1
 
 TraceContext: TypeAlias = Annotated[str, Meta(pattern=r"^00-[0-9a-f]{32}-[0-9a-f]{16}-01\Z")]
 """A W3C trace context, "00-<trace>-<span>-01", from the header `traceparent` or from a batch. Only the contexts of

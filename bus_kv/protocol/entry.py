@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeAlias
 from msgspec import Meta, Struct
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, Position, TimeMs, decode_cbor, encode_cbor, shaped
+from bus_kv.protocol.codec import SEQ, Count, Id, Position, TimeMs, decode_cbor, encode_cbor, shaped
 
 OPENING, DISCARDED, WRITE, RANGES, IMPORT = 1, 2, 3, 4, 5
 """Kinds of record:
@@ -77,7 +77,7 @@ def decode_entry(body: bytes) -> LogEntry:
     kinds, seqs, headers = zip(*records, strict=True)
     if len(kinds) > 1 and (RANGES in kinds or IMPORT in kinds):
         raise MalformedRequest("a change of ranges or an import must be alone in its entry")
-    if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
+    if 0 in seqs or (first, last) != (previous[SEQ] + 1, previous[SEQ] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
     return LogEntry(
         group, epoch, first, last, previous, time_ms, [*map(LogRecord, kinds, headers, fields.bodies, seqs)]

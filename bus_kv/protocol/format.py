@@ -6,7 +6,7 @@ A release reads and writes its own format and the one before. The map says which
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.codec import Count
@@ -18,6 +18,8 @@ FORMAT_OLDEST = FORMAT - 1
 
 Formats: TypeAlias = tuple[Count, Count]
 """The oldest and the newest format that a process can use."""
+OLDEST: Final = 0
+NEWEST: Final = 1
 FORMATS: Formats = (FORMAT_OLDEST, FORMAT)
 
 FIRST_RELEASES = {2: "0.3.0", 3: "0.4.0"}
@@ -42,7 +44,7 @@ def require_format(current: int, needed: int, what: str) -> None:
 
 
 def can_use(formats: Formats, format: int) -> bool:
-    return formats[0] <= format <= formats[1]
+    return formats[OLDEST] <= format <= formats[NEWEST]
 
 
 def stamp(format: int) -> dict[str, Any]:

@@ -216,7 +216,8 @@ def result_of(batch: b.Batch, reply: b.BatchReply, i: int, shard: str, node: str
             result["expires_at"] = reply.expires_at[i]
     result["shard"], result["node"], result["consistency"] = shard, node, batch.consistency
     if reply.read is not None:
-        result["read"] = {"epoch": reply.read[0], "seq": reply.read[1], "age_ms": reply.read[2]}
+        epoch, seq, age_ms = reply.read
+        result["read"] = {"epoch": epoch, "seq": seq, "age_ms": age_ms}
     return result
 
 

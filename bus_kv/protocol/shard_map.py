@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
@@ -36,6 +36,9 @@ KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
 
 STAGED_PREFIX = "_staged-"
 """Reserved for the temporary names of staged keyspaces."""
+# The indexes of `Group.move` and `Group.carries`.
+SOURCE: Final = 0
+TARGET: Final = 1
 
 
 def majority(count: int) -> int:

@@ -11,17 +11,18 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Annotated, ClassVar, NamedTuple, TypeAlias
+from typing import Annotated, ClassVar, Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from msgspec import DecodeError, Meta, msgpack
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, Position
+from bus_kv.protocol.codec import EPOCH, SEQ, Count, Id, Position
 from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, position_of, token_range
 
 Point: TypeAlias = tuple[Count, Count, Count]
 """(epoch, seq, map version of the group's ranges). The third number reveals a range that was deleted and recreated."""
+RANGES_VERSION: Final = 2
 
 BEGINNING: Point = (0, 0, 0)
 """The point before every change. A range without a shard stays here."""
@@ -135,7 +136,13 @@ class Cursor:
         """
         starts = sorted({s.start for s in [*self.subranges, *goal.subranges]})
         points = [(point_at(self.subranges, start), point_at(goal.subranges, start)) for start in starts]
-        is_behind = any(not own or not other or own[:2] < other[:2] or own[2] < other[2] for own, other in points)
+        is_behind = any(
+            not own
+            or not other
+            or log_position(own) < log_position(other)
+            or own[RANGES_VERSION] < other[RANGES_VERSION]
+            for own, other in points
+        )
         return self.identity == goal.identity and not is_behind
 
     def up_to(self, later: Cursor, key: bytes, version: Sequence[int]) -> Cursor:
@@ -152,9 +159,13 @@ class Cursor:
         if point_at(self.subranges, token) is None:
             own = [s._replace(point=reached) for s in own if s.point is None and s.start <= token]
         else:
-            point = (version[0], version[1], reached[2])
+            point = (version[EPOCH], version[SEQ], reached[RANGES_VERSION])
             own = [s._replace(point=point) for s in own if s.point and s.point < point]
         return self.replaced(own)
+
+
+def log_position(point: Point) -> Position:
+    return point[EPOCH], point[SEQ]
 
 
 def scope_of(keyspace: str, keys: tuple[bytes, bytes | None]) -> int:

@@ -14,7 +14,7 @@ from typing import TypeAlias
 from bus_kv import knobs
 from bus_kv.errors import BusKVError, Conflict, PreconditionFailed, ValueTooLarge, WrongShard, from_body
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch, BatchReply
+from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, TRACE_CONTEXT, Batch, BatchReply
 from bus_kv.protocol.replies import BatchResults, OperationOutcome, result_of
 from bus_kv.protocol.requests import DataRequest, RequestId
 from bus_kv.protocol.transactions import deciding_key_of, fingerprint, written
@@ -76,7 +76,7 @@ def _with_decision(request: DataRequest, keyspace: str, deciding_key: bytes) -> 
     for i, ttl_ms in own.ttls_ms.items():
         batch.ttls_ms[i + 1] = ttl_ms
     if own.traces:
-        batch.traces = [(0, len(batch), own.traces[0][2])]
+        batch.traces = [(0, len(batch), own.traces[0][TRACE_CONTEXT])]
     if own.keyspaces:
         batch.keyspaces = [keyspace, *own.keyspaces]
     return batch

@@ -147,7 +147,7 @@ class Router(Generic[H]):
             return self._open_queue(Route("", kind, level, keyspace))
         settings = self.map.keyspaces[keyspace]
         queue = self._open_queue(Route(group_range.group, kind, level or settings.consistency))
-        if settings.policy == "range" or group_range[:2] == (b"", None):
+        if settings.policy == "range" or (group_range.start, group_range.end) == (b"", None):
             self._last_group_range[kind, keyspace, level] = (group_range.start, group_range.end, queue)
         return queue
 

@@ -22,7 +22,7 @@ from bus_kv.core.operations import began_ms, fraction_copied, operation_of, oper
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.codec import encode_json, unshaped
+from bus_kv.protocol.codec import SEQ, encode_json, unshaped
 from bus_kv.protocol.messages.events import (
     FORCED,
     ClusterOperation,
@@ -209,7 +209,9 @@ def _shown_by(map: ShardMap, view: ClusterView) -> dict[str, ClusterOperation]:
         if group.learners and (primary := view.primary_report(group)):
             for member in (*group.members, *group.learners):
                 if report := view.report(group.id, member):
-                    progress[group.id, member.node] = fraction_copied(report.last[1], report.copied, primary.commit_seq)
+                    progress[group.id, member.node] = fraction_copied(
+                        report.last[SEQ], report.copied, primary.commit_seq
+                    )
     firsts = [shards[0] for shards in (*map.moving.values(), *map.routes.values())]
     shown = operations_in(map.public(firsts), progress)
     return {operation.id: operation for operation in shown if operation.kind != "takeover"}
@@ -347,7 +349,7 @@ class Reporter:
                 times["opened"] = attempt.opened_ns // MILLISECOND_NS
                 if ends := dict(sorted((member.node, end) for member, end in attempt.seals.ends.items())):
                     timeline.sealed, timeline.longest = ends, max(ends.values())
-                    timeline.unknown_from_seq = None if timeline.old_primary in ends else timeline.longest[1] + 1
+                    timeline.unknown_from_seq = None if timeline.old_primary in ends else timeline.longest[SEQ] + 1
             timeline.duration_ms = _durations(times)
             for phase, took_ms in timeline.duration_ms.items():
                 self._operations.failover_durations[phase].add(took_ms * MILLISECOND_NS)

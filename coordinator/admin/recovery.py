@@ -26,7 +26,7 @@ from bus_kv.protocol.admin_replies import (
     RemainingReplica,
     StoppedGroup,
 )
-from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.codec import EPOCH, SEQ, encode_json
 from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages.base import Ask, Refused, bind, checked_group
 from bus_kv.protocol.messages.recovery import Copies, ListCopies, Remember, Remembered
@@ -140,7 +140,7 @@ def _may_have_served(group: Group, view: ClusterView) -> bool:
     """
     reports = [view.report(group.id, member) for member in group.members]
     present = [report for report in reports if report is not None and report.epoch >= group.epoch]
-    has_entries = any(report.last[0] == group.epoch for report in present)
+    has_entries = any(report.last[EPOCH] == group.epoch for report in present)
     return has_entries and len(present) > len(group.members) - group.quorum
 
 
@@ -352,14 +352,14 @@ class Recovery:
             for node, reported in sorted(self._copies.items())
             if isinstance(reported, Copies)
             for copy in reported.copies
-            if copy.group == group.id and copy.epoch >= group.begun and copy.last[1]
+            if copy.group == group.id and copy.epoch >= group.begun and copy.last[SEQ]
         ]
         return sorted(copies, key=lambda copy: (copy.is_whole, copy.last), reverse=True)
 
     def _describe(self, group: Group, map: ShardMap) -> StoppedGroup:
         lost = [member for member in _last_members(group) if not self._view.is_up(member)] + self._amnesic(group)
         copies, heard = self._copies_of(group), self._last_reported(group, lost)
-        missing = max(heard.last[1] - (copies[0].last[1] if copies else 0), 0) if heard else None
+        missing = max(heard.last[SEQ] - (copies[0].last[SEQ] if copies else 0), 0) if heard else None
         nodes, shards = sorted([member.node for member in lost]), [shard.id for shard in map.shards_of(group.id)]
         return StoppedGroup(group.id, group.epoch, copies, nodes, heard, missing, shards)
 

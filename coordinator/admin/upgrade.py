@@ -8,7 +8,7 @@ from bus_kv.core.machine import Publish
 from bus_kv.errors import PreconditionFailed
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.admin_replies import ProcessRelease, UpgradeStatus
-from bus_kv.protocol.format import FORMAT
+from bus_kv.protocol.format import FORMAT, NEWEST
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat
 from bus_kv.protocol.shard_map import NodeState, ShardMap
 from coordinator import lease
@@ -72,7 +72,7 @@ def upgrade_status(map: ShardMap, view: ClusterView) -> UpgradeStatus:
     for id, beat in sorted(view.coordinators.items()):
         state = "active" if id == own else "standby"
         processes.append(ProcessRelease("coordinator", id, state, beat.release, beat.formats))
-    return UpgradeStatus(map.format, max([p.formats[1] for p in processes], default=map.format), processes)
+    return UpgradeStatus(map.format, max([p.formats[NEWEST] for p in processes], default=map.format), processes)
 
 
 def has_heard_all(map: ShardMap, view: ClusterView) -> bool:
@@ -88,7 +88,7 @@ def with_newest_format(view: ClusterView, map: ShardMap) -> ShardMap:
     newest = status.newest
     if newest <= map.format or not has_heard_all(map, view):
         return map
-    if behind := [f"{p.role} {p.id}" for p in status.processes if p.formats[1] < newest]:
+    if behind := [f"{p.role} {p.id}" for p in status.processes if p.formats[NEWEST] < newest]:
         more = f" and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
         raise PreconditionFailed(
             f"{', '.join(behind[:NAMED_MAX])}{more} cannot use format {newest}: upgrade each, or "

@@ -18,7 +18,7 @@ from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.settings import Settings
-from bus_kv.protocol.shard_map import Group, GroupState, Member, Shard, ShardMap, ShardState, settings_of
+from bus_kv.protocol.shard_map import TARGET, Group, GroupState, Member, Shard, ShardMap, ShardState, settings_of
 from coordinator.balance import nodes as node_planners
 from coordinator.balance import shards as shard_planners
 from coordinator.balance.nodes import AwaitSizes, Lead, MoveReplica, MoveShards, Split, Step, is_healthy
@@ -320,7 +320,7 @@ class Forecast:
 
     def _finish(self, group: Group) -> None:
         members, primary = (*group.members, *group.learners), group.primary
-        if group.move is not None and group.move[1] in self.map.nodes:
+        if group.move is not None and group.move[TARGET] in self.map.nodes:
             (source, target), size = group.move, shard_planners.bytes_in(group, self.view)
             self.steps.append(RebalanceStep("replica", source, target, size, size, group=group.id))
             new = Member(target, self.map.nodes[target].incarnation)

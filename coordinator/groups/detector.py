@@ -16,7 +16,7 @@ from functools import partial
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.format import can_use
+from bus_kv.protocol.format import OLDEST, can_use
 from bus_kv.protocol.messages.base import EPOCHS_AHEAD_MAX
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE, Heartbeat, Run, decode_heartbeat
 from bus_kv.protocol.settings import Settings
@@ -390,7 +390,7 @@ class Monitor:
         context, map = self._context, self._context.map
         if map is None or can_use(beat.formats, map.format):
             return False
-        if beat.formats[0] > map.format and beat.map_version > map.map_version:
+        if beat.formats[OLDEST] > map.format and beat.map_version > map.map_version:
             return False  # the store has lost the newer map, which this node helps to restore
         text = f"node {beat.node} runs release {beat.version}, which cannot use format {map.format}"
         context.effects.drop("heartbeat", MalformedRequest(text))

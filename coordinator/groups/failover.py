@@ -21,11 +21,11 @@ from dataclasses import dataclass, field, replace
 
 from bus_kv.core.machine import Publish
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.codec import Position
+from bus_kv.protocol.codec import EPOCH, SEQ, Position
 from bus_kv.protocol.messages.base import Refused, bind, encode
 from bus_kv.protocol.messages.failover import Activate, Open, Opened, Seal, Sealed
 from bus_kv.protocol.quorum import default_min_quorum, min_quorums, write_quorum
-from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
+from bus_kv.protocol.shard_map import TARGET, Group, GroupState, Member, NodeState, ShardMap
 from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import (
     Members,
@@ -187,7 +187,7 @@ def _other_replicas(group: Group, members: Members, map: ShardMap, view: Cluster
         m: report.last
         for m in others
         if m.node not in unfit and view.is_up(m) and not needs_snapshot(group, m, view)
-        if (report := view.report(group.id, m)) and report.epoch >= group.begun and report.last[1]
+        if (report := view.report(group.id, m)) and report.epoch >= group.begun and report.last[SEQ]
     }
     return tuple(sorted(ends, key=lambda m: (m.node not in view.slow, ends[m]), reverse=True))
 
@@ -407,7 +407,7 @@ class Failovers:
                 context.map_is_stale = True  # this attempt or a later one is already ACTIVE
             else:
                 view.memory.lost_groups.add(group.id)  # the map store has lost data (R10)
-        promised_epoch = reply.promised[0] if reply.promised else 0
+        promised_epoch = reply.promised[EPOCH] if reply.promised else 0
         if promised_epoch >= group.epoch:
             # The epochs are equal if the primary restarted after opening. It never resumes an epoch (R7).
             view.attempts.epoch_floor = max(view.attempts.epoch_floor, promised_epoch)
@@ -596,8 +596,8 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
             nodes |= {m.node for m in group.members if view.is_up(m)}
         if better := better_placed(group, map, view):
             nodes |= {group.primary, *(m.node for m in better)}
-        if group.move is not None and group.move[1] in map.nodes:
-            target = member_of(map, group.move[1])
+        if group.move is not None and group.move[TARGET] in map.nodes:
+            target = member_of(map, group.move[TARGET])
             nodes |= {target.node} if not view.is_fresh(group.id, target) else set()
         if group.learners:
             nodes |= {group.primary, *(m.node for m in group.learners)}

@@ -13,6 +13,7 @@ from msgspec import to_builtins
 from bus_kv.core.machine import StoreCas, Stored, StoreGet
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.amnesia import AMNESIA_FORMAT, ENDS_KEY, DiskEnds, stored_ends
+from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import ShardMap
 from coordinator.context import CoordinatorContext
@@ -43,7 +44,9 @@ class LogEndRecorder:
         """A node that reports no end at all has amnesia, or has not checked that yet. Its stored ends stay."""
         known, reports = self._stored.get(beat.node), [r for r in beat.groups if r.id in map.groups]
         stored = known.ends if known and known.incarnation == beat.incarnation else {}
-        new = {r.id: end for r in reports if (end := r.durable) and max(end.promised, end.last[0]) <= map.last_epoch}
+        new = {
+            r.id: end for r in reports if (end := r.durable) and max(end.promised, end.last[EPOCH]) <= map.last_epoch
+        }
         kept = {r.id: stored[r.id] for r in reports if r.id in stored} if new else stored
         return DiskEnds(beat.incarnation, kept | new)
 

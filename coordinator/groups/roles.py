@@ -13,10 +13,21 @@ from itertools import count
 from msgspec import UNSET
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import Position
+from bus_kv.protocol.codec import EPOCH, SEQ, Position
 from bus_kv.protocol.messages.heartbeat import ReplicaReport
 from bus_kv.protocol.quorum import default_min_quorum, min_quorum_of, min_quorums, write_quorum
-from bus_kv.protocol.shard_map import Group, GroupState, Member, Node, NodeState, Shard, ShardMap, majority
+from bus_kv.protocol.shard_map import (
+    SOURCE,
+    TARGET,
+    Group,
+    GroupState,
+    Member,
+    Node,
+    NodeState,
+    Shard,
+    ShardMap,
+    majority,
+)
 from coordinator.view import ClusterView, HandoffProgress
 
 Members = tuple[Member, ...]
@@ -264,7 +275,7 @@ def drop_surplus_learners(group: Group) -> Roles | None:
 
     Otherwise the learner would become a member, and `shrink` could remove any follower in its place.
     """
-    wanted = tuple(m for m in group.learners if group.move and m.node == group.move[1])
+    wanted = tuple(m for m in group.learners if group.move and m.node == group.move[TARGET])
     if len(group.members) < group.factor or wanted == group.learners:
         return None
     return Roles(group.members, group.primary, wanted)
@@ -297,7 +308,7 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
         spares = with_data
     if not spares:
         return None
-    if group.carries and (target := map.groups.get(group.carries[1])):
+    if group.carries and (target := map.groups.get(group.carries[TARGET])):
         spares = [m for m in spares if m in target.members] or spares
     load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
 
@@ -342,8 +353,8 @@ def has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
     if own is None or primary is None or (own.epoch, own.nonce) != (group.epoch, group.nonce):
         return False
     # An entry of the current epoch proves that the log joins the primary's without a gap.
-    joined = own.status == "following" and own.last[0] == group.epoch
-    return joined and primary.commit_seq - own.last[1] <= CAUGHT_UP_OPERATIONS
+    joined = own.status == "following" and own.last[EPOCH] == group.epoch
+    return joined and primary.commit_seq - own.last[SEQ] <= CAUGHT_UP_OPERATIONS
 
 
 def shrink(group: Group, map: ShardMap) -> Roles | None:
@@ -426,7 +437,7 @@ def lagging(group: Group, view: ClusterView) -> set[str]:
     return {
         node
         for node, report in reports.items()
-        if report.status == "needs_snapshot" or committed_before(node) - report.last[1] > CAUGHT_UP_OPERATIONS
+        if report.status == "needs_snapshot" or committed_before(node) - report.last[SEQ] > CAUGHT_UP_OPERATIONS
     }
 
 
@@ -495,7 +506,7 @@ def replica_counts(groups: Iterable[Group]) -> Counter[str]:
     counts: Counter[str] = Counter()
     for group in groups:
         nodes = {member.node for member in (*group.members, *group.learners)}
-        counts.update(nodes if group.move is None else nodes - {group.move[0]} | {group.move[1]})
+        counts.update(nodes if group.move is None else nodes - {group.move[SOURCE]} | {group.move[TARGET]})
     return counts
 
 

@@ -18,7 +18,7 @@ from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.shards import AwaitDetached, DetachedStored, RangesChanged
 from bus_kv.protocol.ranges import NO_TOKENS, Handoff
 from bus_kv.protocol.settings import GROUPS_MAX
-from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState
+from bus_kv.protocol.shard_map import SOURCE, TARGET, Group, GroupState, Member, NodeState, Shard, ShardMap, ShardState
 from coordinator.groups import roles
 from coordinator.groups.roles import Roles, with_group, with_record
 from coordinator.shards.layout import with_merge
@@ -166,9 +166,9 @@ def _is_steady(group: Group, map: ShardMap, view: ClusterView) -> bool:
 
 def _has_to_carry(transit: Group, route: tuple[str, str], map: ShardMap) -> bool:
     """Return whether a transit group is still needed. If not, it becomes an ordinary group, removed when empty (H9)."""
-    if transit.id in map.moving or (transit.id, route[1]) in map.routes:
+    if transit.id in map.moving or (transit.id, route[TARGET]) in map.routes:
         return True
-    return route in map.routes and can_hand_off(map.groups[route[0]], transit)
+    return route in map.routes and can_hand_off(map.groups[route[SOURCE]], transit)
 
 
 def _advance_route(
@@ -185,7 +185,7 @@ def _advance_route(
         return with_record(roles.reconfigured(recipient, same, roles.next_epoch(map, view), nonce()), map)
     if recipient.carries:
         return map  # the transit group has left with other shards; wait for the next one
-    if donor.carries and donor.carries[1] == target:
+    if donor.carries and donor.carries[TARGET] == target:
         return _advance_transit(donor, recipient, map)
     ids = (f"t{number}" for number in count(roles.next_epoch(map, view)))
     id = next(id for id in ids if id not in map.groups and id not in map.shards)

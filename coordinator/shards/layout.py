@@ -17,11 +17,21 @@ from msgspec import structs
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
+from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST, NEWEST
 from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import CountKeys, KeyCount
 from bus_kv.protocol.settings import GROUPS_MAX
-from bus_kv.protocol.shard_map import DeletedRange, Group, Keyspace, NodeState, Shard, ShardMap, ShardState, settings_of
+from bus_kv.protocol.shard_map import (
+    TARGET,
+    DeletedRange,
+    Group,
+    Keyspace,
+    NodeState,
+    Shard,
+    ShardMap,
+    ShardState,
+    settings_of,
+)
 from coordinator.groups.roles import Roles, best_candidates, filled_up, is_stopped, unused_ids, with_group
 from coordinator.shards.ranges import AT_REST, awaits_logs, with_shards, without_records
 from coordinator.view import ClusterView
@@ -58,7 +68,7 @@ def first_layout(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable
         # The store has lost groups that nodes still have. A new empty group would hide their data (R10).
         return old
     settings = Keyspace(replication_factor=knobs.replication_factor, min_copies=knobs.min_copies or None)
-    newest = min([FORMAT, *[node.formats[1] for node in old.nodes.values()]])  # V1
+    newest = min([FORMAT, *[node.formats[NEWEST] for node in old.nodes.values()]])  # V1
     format = FORMAT_OLDEST if knobs.starts_in_oldest_format else newest
     map = replace(old, settings=settings_of(old, knobs), format=max(old.format, format))
     if knobs.starts_empty:
@@ -282,7 +292,7 @@ def why_needed(node: str, map: ShardMap) -> str:
     state, groups = map.nodes[node].state, []
     for id, group in sorted(map.groups.items()):
         nodes = {member.node for member in (*group.members, *group.learners)}
-        if node in nodes or (group.move and group.move[1] == node):
+        if node in nodes or (group.move and group.move[TARGET] == node):
             groups.append(id)
     names = ", ".join(groups[:10])
     alone = [id for id in groups if {m.node for m in map.groups[id].members} == {node}]

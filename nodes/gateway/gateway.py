@@ -159,7 +159,7 @@ class Gateway(Router[Caller]):
         ranges: Sequence[GroupRange | None] = map.group_ranges(keyspace)
         kind = NAMED_WRITES if columns.clients else WRITES if columns.kinds else READS
         are_alike = columns.keyspaces.count(keyspace) == levels.count(levels[0]) == count and all(columns.clients)
-        if are_alike and len(ranges) == 1 and (only := ranges[0]) and only[:2] == (b"", None):
+        if are_alike and len(ranges) == 1 and (only := ranges[0]) and (only.start, only.end) == (b"", None):
             return [(self._route(keyspace, only, kind, levels[0]), columns)]
         ranges = [map.group_range_of(*each) for each in zip(columns.keyspaces, columns.keys, strict=True)]
         kinds = [NAMED_WRITES if client else WRITES for client in columns.clients] or [kind] * count

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bus_kv.errors import BusKVError, NoShard, ShardUnknown
 from bus_kv.protocol import replies
 from bus_kv.protocol import requests as r
-from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.codec import EPOCH, shaped
 from bus_kv.protocol.replies import GroupReply, VerbReply
 from bus_kv.protocol.shard_map import DeletedRange, GroupRange, ShardMap
 from bus_kv.routing.router import being_replaced
@@ -81,7 +81,7 @@ class Page:
         if shard is None:
             return None
         group = map.groups[shard.group]
-        self._is_lost = group.created <= request.version[0] < group.recovered
+        self._is_lost = group.created <= request.version[EPOCH] < group.recovered
         return self._plan_visits([group.id, *sorted(map.groups)], map) or group.id
 
     def _plan_visits(self, ids: list[str], map: ShardMap) -> str | None:

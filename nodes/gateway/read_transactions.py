@@ -15,7 +15,7 @@ from itertools import islice
 from bus_kv.errors import Conflict, from_body
 from bus_kv.knobs import extra_time_ns
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, split_batch
+from bus_kv.protocol.batch import TRACE_CONTEXT, Batch, split_batch
 from bus_kv.protocol.replies import OperationOutcome
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.transactions import QualifiedKey
@@ -40,7 +40,7 @@ class _Reading:
 
     @property
     def trace(self) -> str:
-        return self.batch.traces[0][2] if self.batch.traces else ""
+        return self.batch.traces[0][TRACE_CONTEXT] if self.batch.traces else ""
 
 
 class ReadOnlyTransactions:

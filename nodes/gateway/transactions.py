@@ -36,7 +36,8 @@ from bus_kv.errors import (
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
-from bus_kv.protocol.batch import Batch, BatchReply, joined, operation_bytes, split_batch
+from bus_kv.protocol.batch import TRACE_CONTEXT, Batch, BatchReply, joined, operation_bytes, split_batch
+from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.quorum import below_min_quorum, members_up, min_quorum_of
 from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
 from bus_kv.protocol.replies import BatchResults, OperationOutcome, Respond
@@ -194,7 +195,7 @@ class Transactions(TimedComponent):
             deciding_key=deciding_key,
             groups=[(group, map.groups[group].created) for group in (decider.group, *prepared)],
             shards=[*dict.fromkeys([shard.id for shard in (decider, *shards)])][:SHARDS_MAX],
-            trace=batch.traces[0][2] if batch.traces else None,
+            trace=batch.traces[0][TRACE_CONTEXT] if batch.traces else None,
             timeout_units=pieces + txn.extra_time_ns // INTENT_TIMEOUT_NS,
         )
         return _Commit(txn, step, with_decision, [*prepared.values()], [{}] * len(batch), growth or None)
@@ -507,7 +508,7 @@ class Transactions(TimedComponent):
         """Resolve the commits of deleted deciding groups, which participants can no longer query."""
         for replica in self._replicas.values():
             decisions = replica.store.locks.committed.decisions
-            epoch = replica.log.promised[0]
+            epoch = replica.log.promised[EPOCH]
             if map.has_recovered_without(replica.id, epoch):
                 continue  # the group may have decided differently since its forced recovery
             if decisions and map.has_deleted(replica.id, epoch):

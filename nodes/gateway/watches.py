@@ -25,7 +25,17 @@ from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.requests import KeyRange
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records, suspect_after_ns
-from bus_kv.protocol.watch import BEGINNING, FROM_BEGINNING, ChangesRequest, Cursor, Read, Subrange, Wait
+from bus_kv.protocol.watch import (
+    BEGINNING,
+    FROM_BEGINNING,
+    RANGES_VERSION,
+    ChangesRequest,
+    Cursor,
+    Read,
+    Subrange,
+    Wait,
+    log_position,
+)
 from bus_kv.routing.router import being_replaced, no_keyspace
 from nodes.context import Context
 from nodes.groups.changes import Feeds, as_message
@@ -273,7 +283,7 @@ class Watches:
         until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
         self.timers.start(poll.id, until_ns + LATE_NS if poll.unchanged else until_ns, poll)
         for group, member, subranges in poll.unchanged:
-            name, after = (group, poll.cursor.prefix, request.keys), min(points_of(subranges))[:2]
+            name, after = (group, poll.cursor.prefix, request.keys), log_position(min(points_of(subranges)))
             known = self._waits.get(name)
             if known and known.after <= after and node.now_ns < known.until_ns <= until_ns:
                 known.polls.append((poll, subranges))
@@ -294,7 +304,9 @@ class Watches:
         for poll, subranges in shared.polls:
             # Only a poll that still waits since the same pass is at these subranges.
             if poll.clients and not poll.give_up_ns and any(s is subranges for *_, s in poll.unchanged):
-                skipped = [s._replace(point=max(s.point, (*quiet, s.point[2]))) for s in subranges if s.point]
+                skipped = [
+                    s._replace(point=max(s.point, (*quiet, s.point[RANGES_VERSION]))) for s in subranges if s.point
+                ]
                 poll.cursor = poll.cursor.replaced(skipped)
                 self.due[poll] = None
 
@@ -428,7 +440,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
         shard = map.shard_at(request.keyspace, max(start, low)[PREFIX_BYTES:])
         if shard is not None and shard.state is not ShardState.DELETED:
             owned.setdefault((shard.group, shard.taker, point is None), []).append(subrange)
-        elif point is not None and point[2] > map.map_version:
+        elif point is not None and point[RANGES_VERSION] > map.map_version:
             raise ShardUnavailable("this node has an older map")
         else:
             gaps.append(Subrange(start, end, BEGINNING))

@@ -16,6 +16,7 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Note, Stored, StoreGet
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.amnesia import ENDS_KEY, NO_END, Amnesia, AmnesiaByGroup, DurableEnd, amnesia_after, stored_ends
+from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.shard_map import Group
 from nodes.context import Context, TimedComponent
 from nodes.disk import NodeDisk
@@ -121,7 +122,7 @@ class AmnesiaGuard(TimedComponent):
 
     def end_if_caught_up(self, log: ReplicatedLog) -> None:
         """End the amnesia of a replica in the same transaction as its new entries. No vote precedes their fsync."""
-        if 0 < self.epoch < log.last[0]:
+        if 0 < self.epoch < log.last[EPOCH]:
             del self.groups[log.group.id]
             self._disk.store_amnesia(self.groups)
             self._effects.append(Note(f"this node has caught up with group {log.group.id}, and votes again"))

@@ -13,7 +13,7 @@ from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, watched_tokens
+from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, log_position, watched_tokens
 from nodes.context import Context
 from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
@@ -83,7 +83,7 @@ class Feeds:
             return
         if len(points) == len(read.segments):
             self._watch(replica)
-            if max(points)[:2] <= replica.log.tail.base:
+            if log_position(max(points)) <= replica.log.tail.base:
                 replica.changes.read(read, partial(self._on_changes, replica, read, respond))
                 return
         self._read_primary(replica, read, respond)
@@ -180,7 +180,7 @@ def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Resp
     if points := points_of(read.segments):
         # A range that was created again may be in a group with a lower epoch.
         checked, reason = checked_points(read, replica.store.flusher.end)
-        if max(points)[:2] > now[:2] and reason != RECREATED:
+        if log_position(max(points)) > log_position(now) and reason != RECREATED:
             reason = FOREIGN
         result = lost_changes(read, checked, reason) if reason else outside(read.group)
     replica.log.reply_when_confirmed("quorum", deadline_ns, respond, result, replica.log.applied_seq)

@@ -9,8 +9,10 @@ from dataclasses import dataclass
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.codec import SEQ
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
+from bus_kv.protocol.watch import log_position
 from nodes.context import Context, TimedComponent
 from nodes.kv.locks import is_commit
 from nodes.replica import Replica, Replicas
@@ -69,7 +71,7 @@ class Pauses(TimedComponent):
             pause.until_ns = self._node.now_ns + self._lease_ns
             store = pause.replica.store
             store.hold_back(lambda batch: not batch.is_read)
-            store.at_cuts.awaited.append(pause.point[:2])  # now, because keys go on expiring during the pause
+            store.at_cuts.awaited.append(log_position(pause.point))  # now, because keys go on expiring during the pause
             store.at_cuts.on_applied(store.applied)
             self.timers.start(request.group, pause.until_ns)
         reply(Stopped())
@@ -89,7 +91,7 @@ class Pauses(TimedComponent):
             def on_confirmed(error: BusKVError | None) -> None:
                 reply(resumed if error is None else Refused(error.message.partition(";")[0]))
 
-            log.reply_when_confirmed("quorum", node.now_ns + node.answer_within_ns, on_confirmed, None, point[1])
+            log.reply_when_confirmed("quorum", node.now_ns + node.answer_within_ns, on_confirmed, None, point[SEQ])
         self._end(request.group)
 
     def on_deadline(self, now_ns: int) -> None:

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.codec import EPOCH, NONCE
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.failover import Open, Opened, Seal, Sealed
 from bus_kv.protocol.shard_map import Group, GroupState, Member
@@ -115,7 +116,7 @@ class Failover:
         if last is None:
             return False
         nonces = {last.nonce, group.nonce, *(nonce for _, nonce in group.attempts)}
-        if log.epoch >= last.epoch and log.promised[1] not in nonces:
+        if log.epoch >= last.epoch and log.promised[NONCE] not in nonces:
             return True
         known = (log.group, self._node.map.groups.get(group.id, log.group))
         return any(g.state is GroupState.ACTIVE and g.epoch > last.epoch for g in known)
@@ -150,7 +151,7 @@ class Failover:
                 reply(Opened(group.id, *attempt))
             return
         # A restart may have lost entries that the followers have. In the same epoch, others would get their seqs (R7).
-        was_opened = group.epoch <= max(log.opened_epoch, log.last[0])
+        was_opened = group.epoch <= max(log.opened_epoch, log.last[EPOCH])
         if was_opened or not log.may_promise(*attempt):
             reply(Refused(SUPERSEDED, promised=log.promised))
             return

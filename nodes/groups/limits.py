@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.codec import SEQ
 from bus_kv.protocol.shard_map import Keyspace
 from nodes.context import Context, TimedComponent
 from nodes.kv.limits import WriteLimits
@@ -94,7 +95,7 @@ class Limits(TimedComponent):
                 log = replica.log
                 replica.store.recent.drop_before(log.time_ms - keep_ms)
                 due_ms = log.clock_ms - min(keep_ms, IDLE_MS_MAX)
-                if log.is_active and log.time_ms < due_ms and log.commit_seq == log.last[1]:
+                if log.is_active and log.time_ms < due_ms and log.commit_seq == log.last[SEQ]:
                     self._replicas.use(group).log.advance_time(log.clock_ms)
 
     def history_ms(self) -> dict[bytes, int]:

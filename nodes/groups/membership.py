@@ -28,7 +28,7 @@ from bus_kv.core.machine import Note, Publish
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.core.tracing import Tracer
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.codec import TraceContext
+from bus_kv.protocol.codec import SEQ, TraceContext
 from bus_kv.protocol.messages.base import bind
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, group_from_document
 from nodes.context import Context, TimedComponent
@@ -148,7 +148,7 @@ class Membership(TimedComponent):
             log.own not in (*group.members, *group.learners)
             and len(group.members) >= group.factor
             and log.may_promise(group.epoch, group.nonce)
-            and bool(log.last[1] or replica.store.flusher.mark.last)
+            and bool(log.last[SEQ] or replica.store.flusher.mark.last)
         )
 
     def on_deadline(self, now_ns: int) -> None:

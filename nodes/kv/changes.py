@@ -11,10 +11,21 @@ from bus_kv.core.disk import ChangeRow, ChangesRead, Failed, Forgotten, OplogPag
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Version
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from bus_kv.protocol.watch import BEGINNING, Point, Read, Subrange, divided, joined, point_at, watched_tokens
+from bus_kv.protocol.watch import (
+    BEGINNING,
+    Point,
+    Read,
+    Subrange,
+    divided,
+    joined,
+    log_position,
+    point_at,
+    watched_tokens,
+)
 from nodes.kv.ownership import outside
 from nodes.kv.purges import without_purged
 from nodes.kv.recent import Keys
@@ -55,14 +66,14 @@ class Changes:
             respond(outside(store.group))
             return
 
-        subranges, lowest = [*read.segments], min(points_of(read.segments))[:2]
+        subranges, lowest = [*read.segments], log_position(min(points_of(read.segments)))
         # The buffer begins after the last change of ranges, so a point in it has no earlier owner to consider.
-        if lowest[0] != mark.epoch or lowest < store.recent.after:
+        if lowest[EPOCH] != mark.epoch or lowest < store.recent.after:
             subranges, reason = checked_points(read, mark)
             if reason:
                 respond(lost_changes(read, subranges, reason))
                 return
-            lowest = min(points_of(subranges))[:2]
+            lowest = log_position(min(points_of(subranges)))
         if lowest >= store.recent.after:
             rows, reached = _in_memory(store, read, lowest)
             respond(_reply(store, read, subranges, rows, reached))
@@ -93,7 +104,7 @@ class Changes:
                 result = store.unavailable("a shard was moved or deleted")
             else:
                 forgotten, rows = page
-                reached = rows[-1][:2] if query.goes_on(rows) else query.last
+                reached = (rows[-1][EPOCH], rows[-1][SEQ]) if query.goes_on(rows) else query.last
                 missing = _missing(read, subranges, mark, forgotten)
                 result = missing or _reply(store, read, subranges, rows, reached)
             for respond in self._waiting.pop(read):
@@ -149,7 +160,7 @@ def _reply(
     rows, logged_purges = without_purged(rows, store.purges.applied), store.purges.logged
     for epoch, seq, token, value, kind, outcome, time_ms, expires_at, details in rows:
         point = point_at(subranges, token)
-        if point is None or (epoch, seq) <= point[:2]:
+        if point is None or (epoch, seq) <= log_position(point):
             continue
         is_put = outcome not in b.REMOVED
         if is_put and token in logged_purges and logged_purges[token] > (mark.epoch, mark.last):
@@ -213,7 +224,7 @@ def checked_points(read: Read, mark: Watermark) -> tuple[list[Subrange], str]:
         elif epoch and seq >= ends.get(epoch, 0):
             kept = max([(e, ends[e] - 1) for e in ends if e <= epoch], default=(0, 0))
             point, reason = (*kept, ranges_version), reason or RECOVERED
-        if origin.left <= point[:2] < origin.arrived:  # no group owned the range in between
+        if origin.left <= log_position(point) < origin.arrived:  # no group owned the range in between
             point = (*origin.arrived, mark.ranges_version)
         subranges.append(Subrange(start, end, point))
     return subranges, reason
@@ -230,7 +241,7 @@ def _section_end(flushed: Watermark, after: Version) -> Version:
     """Return the position at which a read of the oplog ends. It lies in the first epoch that has later entries."""
     firsts = {past.epoch: past.first for past in flushed.inherited} | dict(flushed.lineage)
     epoch, end = min([(e, end) for e, end in _epoch_ends(flushed).items() if (e, end - 1) > after])
-    first = after[1] if epoch == after[0] else firsts[epoch]
+    first = after[SEQ] if epoch == after[EPOCH] else firsts[epoch]
     return epoch, min(first + SECTION_SEQS, end - 1)
 
 
@@ -241,7 +252,7 @@ def _missing(read: Read, subranges: list[Subrange], mark: Watermark, forgotten: 
     for (start, end, point), origin in _by_origin(read, subranges, mark) if forgotten else ():
         for row in forgotten:
             overlaps = max(start, low) < row.high and row.low < min(end, high)
-            if overlaps and row.created == origin.created and point and point[:2] < row.version:
+            if overlaps and row.created == origin.created and point and log_position(point) < row.version:
                 point = (*min(row.version, (mark.epoch, mark.last)), mark.ranges_version)
                 times_ms.append(row.time_ms)
         kept.append(Subrange(start, end, point))

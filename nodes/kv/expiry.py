@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bus_kv.core.disk import NEVER_MS
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.protocol.codec import EPOCH, SEQ
 from nodes.kv.store import Store
 from nodes.kv.table import is_expired
 
@@ -20,7 +21,7 @@ class Expiry:
 
     @property
     def _is_in_flight(self) -> bool:
-        return self._last[0] == self._store.log.epoch and self._store.applied < self._last[1]
+        return self._last[EPOCH] == self._store.log.epoch and self._store.applied < self._last[SEQ]
 
     def next_ns(self) -> int:
         """Return when `expire` is due. Each round waits for the previous commit, so it never crowds out requests."""
@@ -37,4 +38,4 @@ class Expiry:
         records = zip(keys, store.latest(keys)[0], strict=True)
         if expired := {key: record for key, record in records if record and is_expired(key, record, time_ms, ())}:
             store.expire(expired)
-            self._last = store.log.epoch, store.log.last[1]
+            self._last = store.log.epoch, store.log.last[SEQ]

@@ -163,7 +163,7 @@ def changed_origins(
         left = detached.epoch, detached.last
         inherited = clipped_origins(detached.origins, gained)
         origins += [origin._replace(left=left, arrived=position) for origin in inherited]
-        gained -= Ranges.of([origin[:2] for origin in inherited])
+        gained -= Ranges.of([(origin.start, origin.end) for origin in inherited])
     origins += [Origin(*pair, change.version, (0, 0), position) for pair in gained.pairs]
     origins.sort()
     while len(origins) > ORIGINS_MAX:

@@ -7,7 +7,18 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, TypeAlias
 
-from bus_kv.core.disk import ClientRow, Failed, Lookup, QueryDisk, RecordRow, RequestsOf, Unread
+from bus_kv.core.disk import (
+    RECORD_EPOCH,
+    RECORD_SEQ,
+    VALUE,
+    ClientRow,
+    Failed,
+    Lookup,
+    QueryDisk,
+    RecordRow,
+    RequestsOf,
+    Unread,
+)
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, Batch, BatchReply
 from bus_kv.protocol.operations import COMMANDS
@@ -35,13 +46,15 @@ def get_reply(
     if blocked:
         bytes_max -= len(blocked) * BLOCKED_BYTES
         room = bytes_max - READ_BYTES - UNANSWERED_BYTES * len(records)
-        if records[0] is not None and len(records[0][0]) > room:
+        if records[0] is not None and len(records[0][VALUE]) > room:
             blocked = [*{0, *blocked}]  # `read_reply` would keep the first value at any size
         for i in blocked:
             records[i] = None
     if batch.kinds[0] == b.GET_VERSION:
         outcomes = bytes([b.MISSING if r is None else b.FOUND for r in records])
-        epochs, seqs = zip(*[last_delete if r is None else r[1:3] for r in records], strict=True)
+        epochs, seqs = zip(
+            *[last_delete if r is None else (r[RECORD_EPOCH], r[RECORD_SEQ]) for r in records], strict=True
+        )
         reply = BatchReply(outcomes, [*epochs], [*seqs], [None] * len(records))
     else:
         reply = read_reply(records, bytes_max)
@@ -104,10 +117,10 @@ def values_needed(
         if type(record) is not tuple:
             continue
         if kind == b.GET and reply_bytes > 0:
-            reply_bytes -= len(record[0])
+            reply_bytes -= len(record[VALUE])
             needed.append(i)
         elif kind in COMMANDS and command_bytes > 0 and i not in repeats:
-            command_bytes -= len(record[0])
+            command_bytes -= len(record[VALUE])
             needed.append(i)
     return needed
 

@@ -12,6 +12,7 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, PreconditionFailed
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import ITEM_BYTES, Version
+from bus_kv.protocol.codec import SEQ
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.replies import ScanItem, ScanPage
 from bus_kv.protocol.requests import RefreshedRequest
@@ -51,7 +52,7 @@ class ExpiriesAtCuts:
 
     def on_applied(self, seq: int) -> None:
         """Take the views that are due. Only expirations can follow a cut in its entry."""
-        while self.awaited and self.awaited[0][1] <= seq:
+        while self.awaited and self.awaited[0][SEQ] <= seq:
             table, position = self._table, self.awaited.pop(0)
             index, until_ns = table.index(), self._clock() + KEEP_NS
             self._views[position] = _IndexView(

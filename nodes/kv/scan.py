@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from itertools import takewhile
 
-from bus_kv.core.disk import Export, ExportChunk, Failed, HistoryOf, Unread, VersionRow
+from bus_kv.core.disk import ROW_VALUE, Export, ExportChunk, Failed, HistoryOf, Unread, VersionRow
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
@@ -186,7 +186,7 @@ def _common_prefix(start: bytes, end: bytes | None) -> bytes:
 
 def _history_page(request: HistoryRequest, page_bytes: int, rows: list[VersionRow]) -> HistoryPage:
     """Build a page from as many rows as fit, but at least one."""
-    value_bytes = sum([len(row[3] or b"") for row in rows])
+    value_bytes = sum([len(row[ROW_VALUE] or b"") for row in rows])
     versions: list[HistoryItem] = []
     room = page_bytes
     for epoch, seq, op, value, time_ms, client, number in rows:

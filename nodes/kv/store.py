@@ -22,13 +22,26 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Clients, Ended, Failed, Flush, Flushed, KeptVersions, QueryDisk, Unread, Watermark
+from bus_kv.core.disk import (
+    RECORD_EPOCH,
+    RECORD_SEQ,
+    VALUE,
+    Clients,
+    Ended,
+    Failed,
+    Flush,
+    Flushed,
+    KeptVersions,
+    QueryDisk,
+    Unread,
+    Watermark,
+)
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, Sizes, split_batch
-from bus_kv.protocol.codec import TraceContext, shaped
+from bus_kv.protocol.codec import SEQ, TraceContext, shaped
 from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import (
     LoggedBatch,
@@ -276,7 +289,7 @@ class Store:
         ]
         if is_version:  # an expired record counts as deleted even before its EXPIRE is logged
             gone = [r for r, left in zip(records, present, strict=True) if left is None and r]
-            last_delete = max([last_delete, *[(r[1], r[2]) for r in gone]])
+            last_delete = max([last_delete, *[(r[RECORD_EPOCH], r[RECORD_SEQ]) for r in gone]])
         return get_reply(batch, present, blocked, self.sizes.entry, last_delete)
 
     def _execute_write(self, request: Request, on_reply: OnReply, batch: Batch, disk: DiskRuns | None) -> None:
@@ -319,7 +332,7 @@ class Store:
 
     def _evaluate(self, batch: Batch, records: list[Known | None], seen: dict[int, FirstResult | None]) -> Evaluation:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""
-        epoch, first, limits = self.log.epoch, self.log.last[1] + 1, self.limits
+        epoch, first, limits = self.log.epoch, self.log.last[SEQ] + 1, self.limits
         only_puts = batch.kinds.count(b.PUT) == len(records)
         is_plain = only_puts and not (seen or self.locks or batch.conditions or self.full_node)
         if is_plain and not (batch.clients and has_copies(batch)) and not (limits and limits.may_refuse(batch)):
@@ -365,7 +378,7 @@ class Store:
             evaluation.outcomes,
             b.digests(batch),
             log.epoch,
-            log.last[1] + 1,
+            log.last[SEQ] + 1,
             log.clock_ms,
             evaluation.data_bytes,
             trace,
@@ -398,7 +411,7 @@ class Store:
         if self.full_node:
             raise write.no_memory(self.full_node)
         own = self.ranges.committed & self.ranges.end
-        record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[1] + 1)
+        record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[SEQ] + 1)
         if record is None:
             raise outside(self.group)
         self.log.append(record, len(record.body))
@@ -571,12 +584,14 @@ class Store:
     def _cold(self, request: Request, batch: Batch, records: list[Any], repeats: Container[int] = ()) -> list[int]:
         """Return the operations whose records have to be looked up. A put or a delete needs only the head."""
         cold = [i for i, record in enumerate(records) if record is UNKNOWN] if self.table.unindexed else []
-        if batch.kinds.count(b.PUT) == len(records) or Unread not in [type(r[0]) for r in records if type(r) is tuple]:
+        if batch.kinds.count(b.PUT) == len(records) or Unread not in [
+            type(r[VALUE]) for r in records if type(r) is tuple
+        ]:
             return cold
         # Prepared writes are committed, so they apply even if max_payload was reduced since the intent.
         command_bytes = self.sizes.entry if batch is request.batch else inf
         needed = values_needed(batch, records, self.sizes.entry, command_bytes, repeats)
-        cold += [i for i in needed if type(records[i][0]) is Unread]
+        cold += [i for i in needed if type(records[i][VALUE]) is Unread]
         # The second time, cached values are loaded too, so that no eviction can make the request wait again.
         return sorted({*cold, *needed} if cold and request is self._resumed else cold)
 
@@ -590,7 +605,7 @@ class Store:
         """Park a request until the records of its `cold` operations are loaded: first heads, then values."""
         keys = parked.batch.keys
         heads = [keys[i] for i in cold if records[i] is UNKNOWN]
-        whole = {keys[i]: len(records[i][0]) for i in cold if records[i] is not UNKNOWN}
+        whole = {keys[i]: len(records[i][VALUE]) for i in cold if records[i] is not UNKNOWN}
         self.cache_misses += len(cold)
         if self._try_park(parked):
             self.loader.load_records(heads, whole, partial(self._resume, parked), lambda: parked in self._parked)
@@ -707,7 +722,7 @@ class Store:
         """Log an EXPIRE for each record, which must be the newest of its key."""
         locks = self.locks.end
         assert not (locks and any(map(locks.is_locked, expired))), "T6: locked keys do not expire"
-        versions = [(record[1], record[2]) for record in expired.values()]
+        versions = [(record[RECORD_EPOCH], record[RECORD_SEQ]) for record in expired.values()]
         kinds = bytes([b.EXPIRE]) * len(expired)
         whole = Batch(kinds, [*expired], conditions=dict(enumerate(versions)))
         for batch in split_batch(whole, self.sizes.batch):

@@ -16,8 +16,20 @@ from itertools import cycle, islice
 from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
-from bus_kv.core.disk import HEAD, NEVER_MS, Ended, Record, Unread, Watermark
+from bus_kv.core.disk import (
+    EXPIRES_AT,
+    HEAD,
+    NEVER_MS,
+    RECORD_EPOCH,
+    RECORD_SEQ,
+    VALUE,
+    Ended,
+    Record,
+    Unread,
+    Watermark,
+)
 from bus_kv.protocol.batch import CREATED, DELETED, REMOVED, Version
+from bus_kv.protocol.codec import Position
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
@@ -147,8 +159,8 @@ class Table:
             expires_at = max(expires_at, self._index.extended[key])
         value: bytes | Unread | None = self._cache.get(position, length)
         for layer in (self.dirty, self.frozen, self.loaded) if value is None else ():
-            if (record := layer.get(key)) and record[1:3] == (epoch, seq):
-                value = record[0]  # the TTL may have been refreshed since
+            if (record := layer.get(key)) and (record[RECORD_EPOCH], record[RECORD_SEQ]) == (epoch, seq):
+                value = record[VALUE]  # the TTL may have been refreshed since
                 break
         return Unread(length) if value is None else value, epoch, seq, None if expires_at == NEVER_MS else expires_at
 
@@ -183,8 +195,8 @@ class Table:
         for key, at_ms in extended.items():
             if at_ms > pending.get(key, 0):
                 pending[key] = at_ms
-                if (record := hot.get(key)) and (record[3] or NEVER_MS) < at_ms:
-                    hot[key] = record[0], record[1], record[2], at_ms
+                if (record := hot.get(key)) and (record[EXPIRES_AT] or NEVER_MS) < at_ms:
+                    hot[key] = record[VALUE], record[RECORD_EPOCH], record[RECORD_SEQ], at_ms
         index.note_refreshed(extended, position)
         # The disk may give an unindexed key its old TTL, so such a key stays.
         excess = len(index.extended) - self._hot_bytes_max // RECORD_BYTES
@@ -199,11 +211,11 @@ class Table:
         heads: dict[bytes, Known | None] = {}
         for key, record in records.items():
             known = self.get(key)
-            is_whole = record is not None and type(record[0]) is bytes
+            is_whole = record is not None and type(record[VALUE]) is bytes
             if known is UNKNOWN:
                 heads[key] = record
-            elif is_whole and known and record and known[1:3] == record[1:3]:
-                whole[key] = record[0], *known[1:]
+            elif is_whole and known and record and version_of(known) == version_of(record):
+                whole[key] = record[VALUE], *known[RECORD_EPOCH:]
         self._write_index(heads)
         self._keep(whole)
 
@@ -355,6 +367,10 @@ class Table:
         return flushed
 
 
+def version_of(record: Known) -> Position:
+    return record[RECORD_EPOCH], record[RECORD_SEQ]
+
+
 def extend(record: tuple[Value, int, int, int | None], at_ms: int) -> tuple[Value, int, int, int | None]:
     """Return the record after a refresh until `at_ms`. A refresh never shortens a TTL, and gives none."""
     value, epoch, seq, expires_at = record
@@ -371,5 +387,5 @@ def is_expired(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended
 
 
 def _memory_of(records: Writes) -> int:
-    value_bytes = sum([len(record[0]) for record in records.values() if record is not None])
+    value_bytes = sum([len(record[VALUE]) for record in records.values() if record is not None])
     return value_bytes + sum(map(len, records)) + RECORD_BYTES * len(records)

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from bus_kv.core.disk import INLINE_BYTES_MAX, Record, Unread
+from bus_kv.core.disk import EXPIRES_AT, INLINE_BYTES_MAX, RECORD_EPOCH, RECORD_SEQ, VALUE, Record, Unread
 from bus_kv.errors import (
     BusKVError,
     Conflict,
@@ -31,7 +31,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import LoggedBatch, applied_count
 from bus_kv.protocol.operations import COMMANDS, RETURNS_VALUE, Command, Content, kinds_where
-from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
+from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import (
     ABORTED_BY_CONFLICT,
     ABORTED_BY_QUOTA,
@@ -46,7 +46,7 @@ from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.limits import WriteLimits
 from nodes.kv.locks import LockTable, head_count, is_commit, locked_by_another
 from nodes.kv.read import fit_values
-from nodes.kv.table import Known, Writes, extend
+from nodes.kv.table import Known, Writes, extend, version_of
 
 RESOLVE_BYTES = KEY_BYTES_MAX + 1024
 """Space reserved in the record of an intent, because the record that resolves it may have a longer key and step."""
@@ -86,7 +86,7 @@ class _Added(Struct):
     @classmethod
     def by(cls, key: bytes, record: Known | None, value: bytes | None) -> _Added:
         added = cls(key[:PREFIX_BYTES], 0, 0)
-        for sign, own in ((1, value), (-1, None if record is None else record[0])):
+        for sign, own in ((1, value), (-1, None if record is None else record[VALUE])):
             if own is not None:
                 added.data_bytes += sign * (len(key) - PREFIX_BYTES + len(own))
                 added.entries += sign * (1 + (len(own) > INLINE_BYTES_MAX))
@@ -111,7 +111,7 @@ def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, f
 
 def evaluate_refreshes(batch: Batch, records: list[Known | None]) -> Evaluation | None:
     """Evaluate new refreshes in bulk. Return None if one of them has to be refused."""
-    versions = [record and record[1:3] for record in records]
+    versions = [record and (record[RECORD_EPOCH], record[RECORD_SEQ]) for record in records]
     if versions != [*map(batch.conditions.get, range(len(records)))]:
         return None
     outcomes, (epochs, seqs) = bytes([b.REFRESHED]) * len(records), map(list, zip(*versions, strict=True))
@@ -292,7 +292,7 @@ class Evaluator:
         if self._check_condition(i, record) and record:
             self._refreshed[key] = extend(record, b.expiry_ms(self.batch.ttls_ms[i], self.time_ms))
             self.logged[i] = b.REFRESHED
-            self._set_result(i, (record[1], record[2]), b.REFRESHED)
+            self._set_result(i, version_of(record), b.REFRESHED)
 
     def _latest(self, key: bytes) -> Known | None:
         if key in self._refreshed:
@@ -301,7 +301,7 @@ class Evaluator:
 
     def _check_condition(self, i: int, record: Known | None) -> bool:
         """Refuse the operation and return False if `record` does not meet its condition."""
-        version = None if record is None else (record[1], record[2])
+        version = None if record is None else (record[RECORD_EPOCH], record[RECORD_SEQ])
         wanted = self.batch.conditions.get(i, version)
         if version == wanted:
             return True
@@ -316,10 +316,10 @@ class Evaluator:
         """Turn a command into a put of its result. Return False if it writes nothing. Raises PreconditionFailed."""
         batch, present = self.batch, None
         if record is not None:
-            assert isinstance(record[0], bytes), "`_reserve_room` skips values that were not read"
+            assert isinstance(record[VALUE], bytes), "`_reserve_room` skips values that were not read"
             # After log time was set back, more than the largest TTL may be left. No follower would accept that.
-            ttl_ms = None if record[3] is None else min(max(1, record[3] - self.time_ms), TTL_MS_MAX)
-            present = Content(record[0], ttl_ms)
+            ttl_ms = None if record[EXPIRES_AT] is None else min(max(1, record[EXPIRES_AT] - self.time_ms), TTL_MS_MAX)
+            present = Content(record[VALUE], ttl_ms)
         result = command.execute(present, Content(batch.values[i] or b"", batch.ttls_ms.pop(i, None)))
         if result is None:
             return False
@@ -342,11 +342,11 @@ class Evaluator:
             record = self._latest(key) if kind in COMMANDS else None
             size = len(argument)
             if kind in COMMANDS:  # a result above the limit is refused, and a refused command keeps its argument
-                bound = COMMANDS[kind].result_bytes_max(0 if record is None else len(record[0]), size)
+                bound = COMMANDS[kind].result_bytes_max(0 if record is None else len(record[VALUE]), size)
                 size = max(size, min(bound, self._sizes.value))
-            self._log_room -= b.operation_bytes(key_in(key), None) + size
+            self._log_room -= b.operation_bytes(key[:KEY_BYTES_MAX], None) + size  # it includes a token's prefix
             self._log_room -= b.CLIENT_BYTES if i and self.batch.clients else 0
-            if self._log_room < 0 or (record is not None and type(record[0]) is Unread):
+            if self._log_room < 0 or (record is not None and type(record[VALUE]) is Unread):
                 return False
             returned_bytes = size if kind in RETURNS_VALUE else 0
         self._reply_room -= max(0, returned_bytes - b.RESULT_VALUE_BYTES)
@@ -515,7 +515,7 @@ class Evaluator:
                     break  # the full result of a command is not stored either
                 self._set_found(i, _put_record(batch, j, *write.version, write.run.time_ms))
                 return
-        if record is not None and record[1:3] < first.version:
+        if record is not None and version_of(record) < first.version:
             self._set_found(i, record)
             return
         message = "the batch was executed, but the key has changed since this get; read it again"
@@ -557,7 +557,7 @@ class Evaluator:
             self.outcomes[i] = b.MISSING
         else:
             self.found[i] = record
-            self._set_result(i, (record[1], record[2]), b.FOUND)
+            self._set_result(i, version_of(record), b.FOUND)
 
     def _refuse(self, i: int, refusal: PreconditionFailed) -> None:
         """Fail an operation and log the refusal, so that a repeat fails too (R6)."""
@@ -578,9 +578,9 @@ class Evaluator:
         reply = BatchReply(bytes(self.outcomes), self.epochs, self.seqs, failures=self.failures)
         if self.found or self.returned:
             records = map(self.found.get, range(len(self.batch)))
-            values: list[Any] = [r[0] if r else None for r in records]
+            values: list[Any] = [r[VALUE] if r else None for r in records]
             reply.values = values
-            reply.expires_at = {i: r[3] for i, r in self.found.items() if r[3] is not None}
+            reply.expires_at = {i: r[EXPIRES_AT] for i, r in self.found.items() if r[EXPIRES_AT] is not None}
             fit_values(reply, self._reply_room)
             for i, value in self.returned.items():  # their space is already reserved
                 values[i] = value
@@ -658,8 +658,8 @@ def _put_record(batch: Batch, i: int, epoch: int, seq: int, time_ms: int) -> Rec
 
 def data_bytes_added(writes: Writes, before: Mapping[bytes, Known | None]) -> int:
     """Return the change in the total size of keys and values when `writes` replace the records `before`."""
-    new = [len(key) + len(r[0]) for key, r in writes.items() if r is not None]
-    old = [len(key) + len(r[0]) for key, r in before.items() if r is not None]
+    new = [len(key) + len(r[VALUE]) for key, r in writes.items() if r is not None]
+    old = [len(key) + len(r[VALUE]) for key, r in before.items() if r is not None]
     return sum(new) - sum(old) - PREFIX_BYTES * (len(new) - len(old))
 
 

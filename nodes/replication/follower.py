@@ -15,6 +15,7 @@ from bus_kv.core.disk import DiscardedRead, EntryRow, Failed, LogPage
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, TAIL_BYTES_MAX
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages import replication
 from bus_kv.protocol.messages.base import Refused, Reply, bind
@@ -96,7 +97,7 @@ class Follower:
             self._buffer_early(previous, bodies)
             self.catch_up.start(Member(self.primary, self._primary_incarnation))
         else:
-            self._matched = max(self._matched, end[1])
+            self._matched = max(self._matched, end[SEQ])
         # More entries will probably follow these. Applying them together is cheaper, unless someone waits for them.
         is_awaited = self.arrived_ns < log.watched_until_ns or log.applied_seq < max(log.urgent_seq, log.whole_seq)
         may_wait = bodies and end and not (is_awaited or log.group.learners)
@@ -108,7 +109,7 @@ class Follower:
     def _is_disk_behind(self) -> bool:
         """Whether more entries must wait for the disk, lest a hung one fill the memory. They are fetched later."""
         log = self._log
-        return log.tail.bytes > TAIL_BYTES_MAX and log.durable_seq < log.last[1] and log.status is Status.FOLLOWING
+        return log.tail.bytes > TAIL_BYTES_MAX and log.durable_seq < log.last[SEQ] and log.status is Status.FOLLOWING
 
     def on_read_index(self, message: ReadIndex) -> bool:
         """Confirm that no higher epoch is promised. Return whether the end of the turn has work to do."""
@@ -124,7 +125,7 @@ class Follower:
         attempt, primary = (message.epoch, message.nonce), message.primary
         if message.to.get(log.node) != log.incarnation or primary == log.node:
             return False
-        if log.promised[0] < message.begun:
+        if log.promised[EPOCH] < message.begun:
             return False  # this log predates the group: see `Group.begun`
         if attempt != log.promised:
             if not log.may_promise(*attempt):
@@ -150,10 +151,10 @@ class Follower:
             if entry.group != log.group.id or entry.previous != end:
                 raise MalformedRequest(f"entry {entry.first} of {entry.group} does not follow")
             end = (entry.epoch, entry.last)
-        if entries and end[0] > log.promised[0]:
+        if entries and end[EPOCH] > log.promised[EPOCH]:
             raise MalformedRequest("R1: an entry of an epoch that is not promised")
         index = tail.count_up_to(previous)
-        if index is None or log.last[1] < log.base_seq:
+        if index is None or log.last[SEQ] < log.base_seq:
             return None
         for entry, body in zip(entries, bodies, strict=True):
             if entry.last <= log.applied_seq:
@@ -217,7 +218,7 @@ class Follower:
             self._primary_commit_ns = max(self._primary_commit_ns, commit_ns)
         log.fully_replicated_seq = max(log.fully_replicated_seq, message.fully_replicated)
         if log.whole_seq == UNKNOWN_SEQ:
-            log.whole_seq = message.previous[1]  # no earlier snapshot has holes after this seq
+            log.whole_seq = message.previous[SEQ]  # no earlier snapshot has holes after this seq
 
     # ---- gaps ----
 
@@ -238,7 +239,7 @@ class Follower:
             end = max(end, early_end)
             self._early_bytes -= sum(map(len, self._early.popleft()[1]))
         if self._log.status is Status.FOLLOWING:
-            self._matched = max(self._matched, end[1])
+            self._matched = max(self._matched, end[SEQ])
             self.acknowledge()
         return end
 
@@ -280,7 +281,7 @@ class CatchUp:
         if self._fetch is not None and (self._fetch.source, self._fetch.goal) == (source, goal):
             return
         self._fetch = _Fetching(source, goal, on_reached, on_failed)
-        if self._log.last[1] < self._log.base_seq:  # emptied, or in the middle of a snapshot
+        if self._log.last[SEQ] < self._log.base_seq:  # emptied, or in the middle of a snapshot
             self._fail(self._fetch)
             return
         self._request(self._fetch, self._log.last)
@@ -324,7 +325,7 @@ class CatchUp:
                 fetch.on_reached()
             elif log.blocked_ns:
                 self.retry_ns = log.now_ns + BLOCKED_RETRY_NS
-                is_new = log.is_learner and log.last[1] < SHORT_LOG_SEQS
+                is_new = log.is_learner and log.last[SEQ] < SHORT_LOG_SEQS
                 if is_new or log.now_ns - log.blocked_ns > BLOCKED_NS_MAX:
                     self._fail(fetch)
             elif reply.entries:
@@ -357,7 +358,7 @@ def reply_to_fetch(
     if nearest == after:
         reply(replication.Entries([entry.body for entry in entries], log.last))
         return
-    if nearest[0] <= after[0] and nearest[1] <= after[1]:  # the logs diverge before `after`
+    if nearest[EPOCH] <= after[EPOCH] and nearest[SEQ] <= after[SEQ]:  # the logs diverge before `after`
         reply(replication.Elsewhere(nearest))
         return
     reply(replication.Trimmed())

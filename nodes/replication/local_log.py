@@ -2,7 +2,7 @@
 
 Operations are numbered by seq, and an entry holds one or more of them. These seqs are always in order:
 
-    applied_seq  <=  commit_seq   <=  durable_seq  <=  last[1]
+    applied_seq  <=  commit_seq   <=  durable_seq  <=  last[SEQ]
     (in the store)   (committed)      (on this disk)   (appended)
 
 This module has the state that both roles share. log.py adds the primary's role, follower.py that of a follower.
@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from bus_kv.core.disk import EntryRow, QueryDisk, ReplicaRow, Truncation, Watermark
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.codec import TraceContext
+from bus_kv.protocol.codec import EPOCH, SEQ, TraceContext
 from bus_kv.protocol.entry import OPENING, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.messages.base import Ask
 from bus_kv.protocol.messages.replication import RollbackEvent, ToReplica
@@ -111,14 +111,14 @@ class Tail:
         """Return the number of entries up to `position`, or None if no entry ends there."""
         if self.entries and position == self.entries[-1].end:
             return len(self.entries)
-        if position[1] < self.base[1] or position == self.base:
+        if position[SEQ] < self.base[SEQ] or position == self.base:
             return 0  # committed entries are the same in every log
         return next((i for i, item in enumerate(self.entries, 1) if item.end == position), None)
 
     def at_or_before(self, position: Position) -> Position:
         """Return the last position whose epoch and seq do not exceed `position`, or else the base."""
         for item in reversed(self.entries):
-            if item.end[0] <= position[0] and item.end[1] <= position[1]:
+            if item.end[EPOCH] <= position[EPOCH] and item.end[SEQ] <= position[SEQ]:
                 return item.end
         return self.base
 
@@ -194,7 +194,7 @@ class LocalLog:
 
     @property
     def epoch(self) -> int:
-        return self.promised[0]
+        return self.promised[EPOCH]
 
     @property
     def now_ns(self) -> int:
@@ -213,7 +213,7 @@ class LocalLog:
 
     def may_promise(self, epoch: int, nonce: str) -> bool:
         """Return whether an attempt is the promised one or has a higher epoch. Promises only grow (R1)."""
-        return (epoch, nonce) == self.promised or epoch > self.promised[0]
+        return (epoch, nonce) == self.promised or epoch > self.promised[EPOCH]
 
     # ---- startup ----
 
@@ -269,13 +269,13 @@ class LocalLog:
         """Keep the first `count` entries of the tail. The others conflict with the chosen log (R2)."""
         entries = self.tail.entries
         assert entries[count].entry.first > self.commit_seq, "R2: never truncate below commit_seq"
-        assert self.last[0] <= self.epoch, "R2: a lower epoch never truncates a higher one"
+        assert self.last[EPOCH] <= self.epoch, "R2: a lower epoch never truncates a higher one"
         while len(entries) > count:
             self.tail.bytes -= entries.pop().size
         self.last = entries[-1].end if entries else self.tail.base
-        self._rows.append(Truncation(self.group.id, self.last[1]))
+        self._rows.append(Truncation(self.group.id, self.last[SEQ]))
         self._truncations += 1
-        self.durable_seq = min(self.durable_seq, self.last[1])
+        self.durable_seq = min(self.durable_seq, self.last[SEQ])
         self.time_ms = entries[-1].entry.time_ms if entries else self._applied_time_ms
 
     # ---- committed entries ----
@@ -290,7 +290,7 @@ class LocalLog:
         while tail.entries and tail.entries[0].entry.last <= seq:
             item = tail.entries.popleft() if self.is_active else self._take_joined(seq)
             entry = item.entry
-            assert entry.first == tail.base[1] + 1, "F1: entries are applied in order, each once"
+            assert entry.first == tail.base[SEQ] + 1, "F1: entries are applied in order, each once"
             tail.bytes -= item.size
             tail.base, self._applied_time_ms = item.end, entry.time_ms
             if entry.records[0].kind == OPENING:
@@ -314,7 +314,7 @@ class LocalLog:
             size += item.size
             records += following.records
         entry = LogEntry(
-            first.group, first.epoch, first.first, item.end[1], first.previous, item.entry.time_ms, records
+            first.group, first.epoch, first.first, item.end[SEQ], first.previous, item.entry.time_ms, records
         )
         return TailEntry(entry, size, item.end)
 
@@ -325,7 +325,7 @@ class LocalLog:
         `fully_replicated_seq` to the others.
         """
         epoch, seq = version
-        if epoch == self.group.epoch and self.applied_seq < seq <= self.last[1]:
+        if epoch == self.group.epoch and self.applied_seq < seq <= self.last[SEQ]:
             return "primary" if seq <= self.durable_seq else "unknown"
         end = self.applied_seq + 1
         for opened_epoch, opening in reversed(self.lineage):

@@ -27,6 +27,7 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, NotPrimary, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import ENTRY_BYTES
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.replication import Ack, AppendEntries, Noted, ReadIndex
@@ -168,7 +169,10 @@ class ReplicatedLog(LocalLog):
         ):
             assert self.status in LEADING, "R7: only the primary appends records"
             self._add(
-                LogEntry(self.group.id, self.promised[0], self.last[1] + 1, self.last[1], self.last, self.time_ms), 0
+                LogEntry(
+                    self.group.id, self.promised[EPOCH], self.last[SEQ] + 1, self.last[SEQ], self.last, self.time_ms
+                ),
+                0,
             )
             item = self.tail.entries[-1]
             self._new_entries += 1
@@ -187,16 +191,16 @@ class ReplicatedLog(LocalLog):
         """
         assert level != "all" or len(self.group.members) >= self.members_for_all, "R4: ALL requires a complete group"
         queues = {"one": self._await_disk, "quorum": self._await_commit, "all": self._await_all}
-        queues[level].add(Waiting(self.last[1], 0, deadline_ns, respond, reply, is_read=False))
+        queues[level].add(Waiting(self.last[SEQ], 0, deadline_ns, respond, reply, is_read=False))
 
     @property
     def has_entry_in_flight(self) -> bool:
         """Whether an entry awaits its commit, and this turn has not begun another."""
-        return self.commit_seq < self.last[1] and not self._new_entries
+        return self.commit_seq < self.last[SEQ] and not self._new_entries
 
     def when_committed(self, deadline_ns: int, on_done: Callable[[BusKVError | None], None]) -> None:
         """Call `on_done` once everything appended so far is committed, or with a definite failure."""
-        self._await_commit.add(Waiting(self.last[1], 0, deadline_ns, on_done, None, is_read=True))
+        self._await_commit.add(Waiting(self.last[SEQ], 0, deadline_ns, on_done, None, is_read=True))
 
     # ---- 2: pass the entries to the disk and to the followers ----
 
@@ -210,7 +214,7 @@ class ReplicatedLog(LocalLog):
             replica_row = ReplicaRow(id, *self.promised, self.opened_epoch, record, self.base_seq)
             self._row_changed = False
         if entries or replica_row:
-            last_seq = self.last[1]
+            last_seq = self.last[SEQ]
             assert self.applied_seq <= last_seq
             assert self.durable_seq <= last_seq
             self._disk_writes.append((last_seq, self._truncations, self.promised))
@@ -398,7 +402,7 @@ class ReplicatedLog(LocalLog):
         self.opened_epoch, self.base_seq = old.opened_epoch, base_seq
         self.members_for_all = old.members_for_all
         self.fully_replicated_seq = old.fully_replicated_seq
-        if old.last[1] > old.applied_seq or old.discarded.is_due:
+        if old.last[SEQ] > old.applied_seq or old.discarded.is_due:
             # Only the primary knows whether the uncommitted entries are lost.
             self._rows.append(Truncation(self.group.id, old.applied_seq))
             self.discarded.schedule_report()
@@ -443,7 +447,7 @@ class ReplicatedLog(LocalLog):
     def lags(self) -> dict[str, int]:
         """Return the log positions by which each other replica trails. Only an active primary knows them."""
         match = self.progress.match if self.progress and self.is_active else {}
-        return {node: max(self.last[1] - seq, 0) for node, seq in match.items() if node != self.node}
+        return {node: max(self.last[SEQ] - seq, 0) for node, seq in match.items() if node != self.node}
 
     @property
     def lowest_match(self) -> int:
@@ -577,7 +581,9 @@ class Progress:
             room -= len(body) + ENTRY_BYTES
 
         is_idle = (
-            not unsent and commit_seq == log.last[1] == self.all(self.match) and self.quorum(self.rounds) == self.round
+            not unsent
+            and commit_seq == log.last[SEQ] == self.all(self.match)
+            and self.quorum(self.rounds) == self.round
         )
         idle_ms = log.knobs.keepalive_idle_ms
         self._pause_ms = log.knobs.keepalive_ms if unsent else min(2 * self._pause_ms, idle_ms)

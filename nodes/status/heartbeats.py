@@ -10,7 +10,7 @@ from bus_kv.core.machine import Halt, Publish
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.amnesia import DurableEnd
-from bus_kv.protocol.codec import encode_json, unshaped
+from bus_kv.protocol.codec import EPOCH, encode_json, unshaped
 from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.events import SuspectEvent
 from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
@@ -197,7 +197,7 @@ def report_of(replica: Replica, map: ShardMap, guard: AmnesiaGuard) -> ReplicaRe
     log, store, amnesia = replica.log, replica.store, guard.of(replica.id)
     # Only a member is sure to keep its log until it promises another epoch (R8).
     is_member = (log.group.epoch, log.group.nonce) == log.durable_promise and log.own in log.group.members
-    durable = DurableEnd(log.durable_promise[0], log.tail.base if is_member else (0, 0))
+    durable = DurableEnd(log.durable_promise[EPOCH], log.tail.base if is_member else (0, 0))
     status = "needs_snapshot" if log.needs_snapshot else str(log.status)
     return ReplicaReport(
         replica.id,

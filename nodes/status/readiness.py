@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.quorum import min_quorums
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
@@ -48,9 +49,9 @@ def _waits_for(own: Member, group: Group, map: ShardMap, beats: Beats) -> str:
     if (
         report is None
         or report.status not in (Status.ACTIVE, Status.FOLLOWING)
-        or report.last[0] != group.epoch
+        or report.last[EPOCH] != group.epoch
         or report.amnesia
-        or primary.commit_seq - report.last[1] > LAG_OPERATIONS_MAX
+        or primary.commit_seq - report.last[SEQ] > LAG_OPERATIONS_MAX
     ):
         return "is ahead of this node's replica"
     return ""

@@ -10,6 +10,7 @@ from bus_kv.core.counters import Endpoint
 from bus_kv.core.loads import Loads, MeasuredLoad
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import status
+from bus_kv.protocol.codec import SEQ
 from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport
 from bus_kv.protocol.public_map import ShardStatus
 from bus_kv.protocol.quorum import below_min_quorum, default_min_quorum, min_quorums
@@ -187,7 +188,7 @@ def samples(node: Context, replicas: Replicas, recent: Samples, since_s: int) ->
     """Return this node's recent load, its use of the machine, and the lag of the replicas that it leads."""
     # A replica counts as empty until its first acknowledgement in an epoch. That is not its lag.
     lags = {
-        id: {name: lag for name, lag in replica.log.lags().items() if lag < max(replica.log.last[1], 1)}
+        id: {name: lag for name, lag in replica.log.lags().items() if lag < max(replica.log.last[SEQ], 1)}
         for id, replica in replicas.items()
         if replica.log.is_active
     }
@@ -286,7 +287,7 @@ def _group_stats(map: ShardMap, group: Group, beats: Beats, loads: Loads) -> sta
         under_replicated=missing > 0,
         keys=report.keys if report else None,
         bytes=report.bytes if report else None,
-        last_seq=report.last[1] if report else None,
+        last_seq=report.last[SEQ] if report else None,
         commit_seq=report.commit_seq if report else None,
         flushed_seq=report.flushed if report else None,
         operations=report.operations if report else None,
@@ -302,10 +303,10 @@ def _replica_stats(group: Group, member: Member, primary: ReplicaReport | None, 
         node=member.node,
         role="primary" if member.node == group.primary else "learner" if member in group.learners else "member",
         status=report.status if report else None,
-        last_seq=report.last[1] if report else None,
+        last_seq=report.last[SEQ] if report else None,
         commit_seq=report.commit_seq if report else None,
         copied=report.copied if report else None,
-        lag=max(primary.commit_seq - report.last[1], 0) if primary and report else None,
+        lag=max(primary.commit_seq - report.last[SEQ], 0) if primary and report else None,
     )
 
 

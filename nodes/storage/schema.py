@@ -12,6 +12,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Watermark
 from bus_kv.protocol.batch import OUTCOME_NAMES, decode_batch, shown_client
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, Ranges
 from bus_kv.protocol.sql import DATA_VIEWS
@@ -235,15 +236,15 @@ def within(ranges: Ranges) -> str:
 
 def up_to(last: tuple[int, int], seq: str = "seq") -> str:
     """Return the condition that a row's version is at most `last`."""
-    return f"(epoch < {last[0]} OR epoch = {last[0]} AND {seq} <= {last[1]})"
+    return f"(epoch < {last[EPOCH]} OR epoch = {last[EPOCH]} AND {seq} <= {last[SEQ]})"
 
 
 def between(first: tuple[int, int], last: tuple[int, int], seq: str = "seq") -> str:
     """Return the condition for versions in [first, last], in a form that lets DuckDB skip row groups."""
-    epochs = f"epoch BETWEEN {first[0]} AND {last[0]}"
-    if first[0] == last[0]:
-        return f"{epochs} AND {seq} BETWEEN {first[1]} AND {last[1]}"
-    return f"{epochs} AND (epoch > {first[0]} OR {seq} >= {first[1]}) AND {up_to(last, seq)}"
+    epochs = f"epoch BETWEEN {first[EPOCH]} AND {last[EPOCH]}"
+    if first[EPOCH] == last[EPOCH]:
+        return f"{epochs} AND {seq} BETWEEN {first[SEQ]} AND {last[SEQ]}"
+    return f"{epochs} AND (epoch > {first[EPOCH]} OR {seq} >= {first[SEQ]}) AND {up_to(last, seq)}"
 
 
 def locks_in(body: bytes) -> list[list[Any]]:

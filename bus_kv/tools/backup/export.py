@@ -15,7 +15,7 @@ from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.replies import ExportReply, ScanItem
 from bus_kv.protocol.requests import given
-from bus_kv.protocol.watch import BEGINNING, Cursor, divided, point_at
+from bus_kv.protocol.watch import BEGINNING, Cursor, divided, log_position, point_at
 
 IN_FLIGHT_MAX = 3
 KEEP_CUT_S = 15.0
@@ -37,7 +37,7 @@ async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
     Together they have each key of the cut once, but may lack those that are written meanwhile.
     """
     unread = [
-        _Unread(start[PREFIX_BYTES:], end[PREFIX_BYTES:] or None, (0, 0), point[:2])
+        _Unread(start[PREFIX_BYTES:], end[PREFIX_BYTES:] or None, (0, 0), log_position(point))
         for start, end, point in cut.subranges
         if point and point != BEGINNING
     ]
@@ -71,7 +71,7 @@ def refresh_scans(keyspace: str, since: Cursor, cut: Cursor) -> list[dict[str, o
     """Return the scans for the keys that were refreshed between two cuts, as they were at the second."""
     scans = []
     for start, end, point in divided(cut.subranges, [subrange.start for subrange in since.subranges]):
-        after, until = (point_at(since.subranges, start) or BEGINNING)[:2], (point or BEGINNING)[:2]
+        after, until = log_position(point_at(since.subranges, start) or BEGINNING), log_position(point or BEGINNING)
         if after < until:
             fields = given(keyspace=keyspace, start=start[PREFIX_BYTES:], end=end[PREFIX_BYTES:] or None)
             scans.append(fields | given(refreshed=(after, until)))

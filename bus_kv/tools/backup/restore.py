@@ -13,6 +13,7 @@ from bus_kv.client.admin import min_copies_for
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS
+from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.watch import Cursor
 from bus_kv.tools.backup.fill import fill, importable, with_retries
 from bus_kv.tools.backup.folder import Folder, Manifest
@@ -160,7 +161,7 @@ async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: 
             return own
     newest = await asyncio.to_thread(folder.newest_readable) or manifest
     cursors = [Cursor.decode(saved.cursor) for saved in (*known, *newest.keyspaces.values())]
-    epochs = [subrange.point[0] for cursor in cursors for subrange in cursor.subranges if subrange.point]
+    epochs = [subrange.point[EPOCH] for cursor in cursors for subrange in cursor.subranges if subrange.point]
     # An earlier restore of this backup may have filled a cluster that is lost too. Time orders the two.
     age_s = min(max(int(time.time() - newest.time_ms / 1000), 0), AGE_S_MAX)
     return max([own, *[epoch + EPOCH_MARGIN + age_s for epoch in epochs]])

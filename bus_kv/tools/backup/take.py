@@ -21,7 +21,7 @@ from bus_kv.protocol.admin_replies import TakenCut
 from bus_kv.protocol.batch import as_version
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.ranges import keyspace_in, position_of
-from bus_kv.protocol.watch import BEGINNING, Cursor, divided, joined, point_at
+from bus_kv.protocol.watch import BEGINNING, RANGES_VERSION, Cursor, divided, joined, log_position, point_at
 from bus_kv.runtime.clock import time_text
 from bus_kv.tools.backup.export import export, keep_cut, refresh_scans, refreshed
 from bus_kv.tools.backup.folder import (
@@ -284,7 +284,7 @@ class Backup:
 
         def is_inside(change: Change) -> bool:
             point = point_at(end.subranges, end.prefix + position_of(policy, change.key))
-            return change.version <= (point or BEGINNING)[:2]
+            return change.version <= log_position(point or BEGINNING)
 
         watch = self._db.watch(keyspace=name, since=since, details=self._details)
         async for changes in self._changes_until(name, watch, end):
@@ -389,6 +389,6 @@ def _has_reached(cursor: Cursor, end: Cursor) -> bool:
         if wanted == BEGINNING != own:
             raise CursorTooOld("one of its shards was deleted or created")
         # With an older map version the point may lie in a range that was deleted and created again.
-        if own[:2] < wanted[:2] or own[2] < wanted[2]:
+        if log_position(own) < log_position(wanted) or own[RANGES_VERSION] < wanted[RANGES_VERSION]:
             return False
     return True

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from bus_kv.errors import ErrorBody
-from bus_kv.protocol.codec import to_json, unshaped
+from bus_kv.protocol.codec import EPOCH, SEQ, to_json, unshaped
 from bus_kv.protocol.ranges import HASH_BYTES
 
 _PIPE_COLUMNS = 10_000
@@ -113,7 +113,7 @@ def show(data: bytes) -> str:
 
 def version_text(version: Any) -> str | None:
     """Format (epoch, seq) in the syntax of `--if-version`."""
-    return None if version is None else f"{version[0]},{version[1]}"
+    return None if version is None else f"{version[EPOCH]},{version[SEQ]}"
 
 
 def cell_text(cell: Any) -> str:

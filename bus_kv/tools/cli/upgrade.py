@@ -15,6 +15,7 @@ from bus_kv.errors import PreconditionFailed, from_body
 from bus_kv.knobs import TTL_MS_MAX
 from bus_kv.protocol.admin_replies import UpgradeStatus
 from bus_kv.protocol.codec import shaped
+from bus_kv.protocol.format import NEWEST
 from bus_kv.tools.cli.command import PATIENT, Call
 from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.restart import until_ready
@@ -30,7 +31,7 @@ def summary_of(status: UpgradeStatus) -> Summary:
     """Describe the reply to the admin verb `upgrade`, and say what to do next."""
     ids: dict[tuple[str, int], list[str]] = {}
     for process in status.processes:
-        ids.setdefault((process.release, process.formats[1]), []).append(process.id)
+        ids.setdefault((process.release, process.formats[NEWEST]), []).append(process.id)
     format = f"the cluster writes format {status.format}"
     if len(ids) > 1:
         mixed = "; ".join([f"{key[0]} on {ids_text(own)}" for key, own in sorted(ids.items())])

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, Origin, clipped_origins
+from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
 from nodes.storage.state.file import StateFile
@@ -34,7 +35,7 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     details = f"({REQUEST_ID}, is_txn, {TRACE_ID})" if query.details else "NULL"
     columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at, {details}"
     # Find the versions first, or DuckDB would read the values of all later rows.
-    wanted = between((query.after[0], query.after[1] + 1), query.last)
+    wanted = between((query.after[EPOCH], query.after[SEQ] + 1), query.last)
     versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}").fetchall()
     count = PIECE_ROWS
     while piece := versions[:count]:
@@ -53,7 +54,7 @@ def _segment_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> 
     versions, so its span ends with the first segment that reaches the last version.
     """
     is_own = f"list_contains({[row_set.tablespace for row_set in scope.row_sets]}::INTEGER[], space)"
-    is_last = f"NOT is_loaded AND NOT {up_to((query.last[0], query.last[1] - 1))}"
+    is_last = f"NOT is_loaded AND NOT {up_to((query.last[EPOCH], query.last[SEQ] - 1))}"
     statement = (
         f"SELECT min(lot), coalesce(min(lot) FILTER ({is_last}), max(lot)) FROM state.lots "
         f"WHERE {is_own} AND NOT {up_to(query.after)} GROUP BY owner, space, is_loaded ORDER BY 1"

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import INLINE_BYTES_MAX, Flush, Load, Watermark
+from bus_kv.core.disk import INLINE_BYTES_MAX, RECORD_SEQ, Flush, Load, Watermark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor, split_context
@@ -188,7 +188,7 @@ class FlushWriter:
         """Write a flush atomically and return the size of its operations in bytes. Raises duckdb.Error."""
         done, records = flush.batches, flush.records
         undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
-        newest = [record[2] for record in records.values() if record is not None]
+        newest = [record[RECORD_SEQ] for record in records.values() if record is not None]
         operations, extended = _operations(done), logged_refreshes(done)
         # Only a key that the flush replaces or deletes can have a row already.
         replaced = pc.unique(operations["key"].filter(pc.not_equal(operations["outcome"], b.CREATED)))

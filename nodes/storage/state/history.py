@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import HistoryOf, VersionRow
+from bus_kv.protocol.codec import EPOCH, SEQ
 from nodes.storage.schema import OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.purges import unpurged
@@ -44,7 +45,7 @@ def read_history(db: DuckDBPyConnection, file: StateFile, tablespace: int, query
     has_hash = f"key_hash = {key_hash(blob(query.key))}" if file.is_hashed else "true"
     conditions = [has_hash, f"key = {blob(query.key)}", f"space = {tablespace}", f"outcome <> {ROLLED_BACK}"]
     if query.before is not None:
-        conditions.append(up_to((query.before[0], query.before[1] - 1)))
+        conditions.append(up_to((query.before[EPOCH], query.before[SEQ] - 1)))
     columns, left = f"epoch, seq, {OP_NAME}, value, time_ms, client, number, {IS_LARGE['oplog']}", query.limit
     oplog = f"state.oplog {unpurged(db)}"
     for segments in _segments_with(db, has_hash) if file.is_hashed else ["true"]:
