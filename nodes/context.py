@@ -63,10 +63,14 @@ class Component(Protocol):
 
 
 class TimedComponent:
-    """Base class of components with named timers."""
+    """Base class of components whose timers each call a function."""
 
     def __init__(self, node: Context) -> None:
-        self._node, self.timers = node, Timers[str]()
+        self._node, self.timers = node, Timers[Callable[[], object]]()
+
+    def on_deadline(self, now_ns: int) -> None:
+        for callback in self.timers.pop_due(now_ns):
+            callback()
 
     @property
     def is_busy(self) -> bool:

@@ -614,7 +614,7 @@ class NodeMachine(Context):
             disk=config.disk(),
             disk_fault=self.disk_watch.disk_fault,
             disk_wait_ms=self.disk_watch.disk_wait_ms,
-            faster_than=self.disk_watch.faster_than,
+            faster_than=[*self.disk_watch.faster_than],
             leaving=self._heartbeats.is_leaving,
             cluster=self.map.cluster,
             machines=config.machines(),

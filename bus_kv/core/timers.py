@@ -42,10 +42,10 @@ class Timers(Generic[Item]):
             self._heap = sorted([(ns, key) for key, (ns, _) in self._running.items()])
         self._drop_stale()
 
-    def start_once(self, key: str | int, deadline_ns: int) -> None:
+    def start_once(self, key: str | int, deadline_ns: int, item: Item | None = None) -> None:
         """Start a timer unless it is running."""
         if key not in self._running:
-            self.start(key, deadline_ns)
+            self.start(key, deadline_ns, item)
 
     def start_by(self, key: str | int, deadline_ns: int, item: Item | None = None) -> None:
         """Start a timer unless it is running with an earlier deadline."""

@@ -365,7 +365,7 @@ class Transactions(TimedComponent):
         if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:
             self._attempts.remove(attempt.step.attempt)
             self._to_restart.append(attempt.txn)
-            self.timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
+            self.timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS, self._retry_waiting)
         else:
             self._reply(attempt, WrongShard("a shard of the transaction is changing; send it again"))
         self._resolve(attempt, commit=False)
@@ -400,7 +400,7 @@ class Transactions(TimedComponent):
         failure = failure_of(results, 1)
         if failure is not None and failure.retriable:
             self._to_resend.append((step, group))
-            self.timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
+            self.timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS, self._retry_waiting)
         elif failure is None and results[0].get("value") != t.NONE_LEFT:
             # The group has another intent, or this was a repeat, whose reply has no count.
             self._send_resolve(step, group)
@@ -416,45 +416,40 @@ class Transactions(TimedComponent):
         assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its intents"
         if step.commit and all(finished):
             self._to_forget.append(Step(t.FORGET, step.txn, step.attempt, step.deciding_key, step.groups[:1]))
-            self.timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
+            self.timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS, self._forget)
 
     def _forget(self) -> None:
         count = min(FORGET_COUNT_MAX, self._node.sizes.operations)
         steps, self._to_forget = self._to_forget[:count], self._to_forget[count:]
         if self._to_forget:
-            self.timers.start_once(FORGET_TIMER, self._node.now_ns)
+            self.timers.start_once(FORGET_TIMER, self._node.now_ns, self._forget)
         for group in dict.fromkeys([step.groups[0] for step in steps]):
             values: list[bytes | None] = [s.encode() for s in steps if s.groups[0] == group]
             batch = Batch(bytes([b.TXN_STEP]) * len(values), [NO_KEY] * len(values), values)
             for piece in split_batch(batch, self._node.sizes.batch):
                 self._send(group, piece, lambda _results: None)  # recovery handles a failure
 
-    def on_deadline(self, now_ns: int) -> None:
-        for timer in self.timers.pop_due(now_ns):
-            if timer == FORGET_TIMER:
-                self._forget()
-            elif timer == RETRY_TIMER:
-                txns, self._to_restart = self._to_restart, []
-                for txn in txns:
-                    self._begin(txn)
-                resolves, self._to_resend = self._to_resend, []
-                for step, group in resolves:
-                    self._send_resolve(step, group)
-            else:
-                self._recover(timer, now_ns)
+    def _retry_waiting(self) -> None:
+        txns, self._to_restart = self._to_restart, []
+        for txn in txns:
+            self._begin(txn)
+        resolves, self._to_resend = self._to_resend, []
+        for step, group in resolves:
+            self._send_resolve(step, group)
 
     # ---- recovery: primaries finish abandoned transactions ----
 
     def watch(self, group: str) -> None:
         """Schedule a recovery check for a group whose primary is here and has intents or decisions."""
-        self.timers.start_once(group, self._node.now_ns + INTENT_TIMEOUT_NS)
+        self.timers.start_once(group, self._node.now_ns + INTENT_TIMEOUT_NS, partial(self._recover, group))
 
-    def _recover(self, group: str, now_ns: int) -> None:
+    def _recover(self, group: str) -> None:
+        now_ns = self._node.now_ns
         replica = self._replicas.use_primary(group)
         before_ns = self._seen_ns.pop(group, {})
         if replica is None or not replica.store.locks:
             return
-        self.timers.start(group, now_ns + INTENT_TIMEOUT_NS)
+        self.timers.start(group, now_ns + INTENT_TIMEOUT_NS, partial(self._recover, group))
         table = replica.store.locks.committed
         intents, decisions = [intent for intent, _ in table.intents.values()], [*table.decisions.values()]
         ids = [intent.step.attempt for intent in intents] + [step.attempt for step in decisions]

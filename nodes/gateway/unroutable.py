@@ -62,12 +62,11 @@ class Unroutable(TimedComponent):
             return
         self._count, self._bytes = self._count + 1, self._bytes + size
         self._waiting.append(_Held(request, size, start, refuse))
-        self.timers.start_once("read", max(self._read_ns + FETCH_PAUSE_NS, node.now_ns))
+        self.timers.start_once("read", max(self._read_ns + FETCH_PAUSE_NS, node.now_ns), self._read_map)
 
-    def on_deadline(self, now_ns: int) -> None:
-        for _ in self.timers.pop_due(now_ns):
-            held, self._waiting, self._read_ns = self._waiting, [], now_ns
-            self._map_reader.refresh(partial(self._release, held))
+    def _read_map(self) -> None:
+        held, self._waiting, self._read_ns = self._waiting, [], self._node.now_ns
+        self._map_reader.refresh(partial(self._release, held))
 
     def _release(self, released: list[_Held], is_map_current: bool) -> None:
         """Without the store, refuse only unknown keyspaces. KEYSPACE_UNKNOWN would end a watch or a lock for good."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from bus_kv.errors import BusKVError, Overloaded, ValueTooLarge
 from bus_kv.knobs import SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX
@@ -56,7 +57,7 @@ class Uploads(TimedComponent):
         upload.bytes += request.batch.data_bytes
         refusal = self._refusal(upload)
         if refusal is None and len(upload.pieces) < count:
-            self.timers.start(id, self._node.now_ns + PIECE_TIMEOUT_NS)
+            self.timers.start(id, self._node.now_ns + PIECE_TIMEOUT_NS, partial(self._uploads.pop, id))
             respond({"received": number})
             return None
         self.timers.stop(id)
@@ -73,10 +74,6 @@ class Uploads(TimedComponent):
         if sum([u.memory for u in self._uploads.values()]) > self._node.knobs.parked_bytes_max:
             return Overloaded("this node is receiving too many large transactions; send it again")
         return None
-
-    def on_deadline(self, now_ns: int) -> None:
-        for id in self.timers.pop_due(now_ns):
-            del self._uploads[id]
 
 
 def _assemble(pieces: Sequence[DataRequest]) -> DataRequest:

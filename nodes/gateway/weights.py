@@ -137,7 +137,7 @@ class Weights(TimedComponent):
                 f"NATS limits the subscriptions of this node, so it adds at most {room} to attract requests"
             )
         self._room, self._held, self._wanted, self.is_short_of_subscriptions = room, {}, {}, True
-        self.timers.start("limit", now_ns + LIMIT_KEPT_NS)
+        self.timers.start("limit", now_ns + LIMIT_KEPT_NS, self._forget_limit)
         self._choose()
         self._step()  # it announces the loss even if no weight is wanted
 
@@ -146,14 +146,8 @@ class Weights(TimedComponent):
         self._is_stopped, self._wanted, self.wants_relays = True, {}, False
         self._step(ROOM)
 
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            if name == "step":
-                self._step()
-            elif name == "limit":
-                self._room, self.is_short_of_subscriptions = ROOM, False
-            else:
-                self._tick()
+    def _forget_limit(self) -> None:
+        self._room, self.is_short_of_subscriptions = ROOM, False
 
     def _tick(self) -> None:
         self.prober.check()
@@ -165,7 +159,7 @@ class Weights(TimedComponent):
 
     def _schedule_tick(self) -> None:
         self._tick_ns = self._node.now_ns
-        self.timers.start("tick", self._tick_ns + TICK_NS)
+        self.timers.start("tick", self._tick_ns + TICK_NS, self._tick)
 
     # ---- 1. the traffic ----
 
@@ -235,7 +229,7 @@ class Weights(TimedComponent):
                 if not weight:
                     del held[subject]
         if held != wanted:
-            self.timers.start("step", self._node.now_ns + PAUSE_NS)
+            self.timers.start("step", self._node.now_ns + PAUSE_NS, self._step)
         # The node may freeze at any moment, so the others learn of a weight when it begins to grow.
         announced = {**wanted}
         if held != wanted:

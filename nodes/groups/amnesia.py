@@ -11,6 +11,7 @@ that epoch has every committed entry. A coordinator begins such an epoch when a 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Note, Stored, StoreGet
@@ -39,7 +40,7 @@ class AmnesiaGuard(TimedComponent):
         """`refresh_map` is `MapReader.refresh`."""
         super().__init__(node)
         self._effects, self._disk, self._replicas = effects, disk, replicas
-        self._refresh_map, self._send_heartbeat = refresh_map, beat
+        self._read_map, self._send_heartbeat = partial(refresh_map, self._on_map_read), beat
         self._found: dict[str, DurableEnd] = {}
         """The ends of the logs when the process started."""
         self.correlation = self._effects.next_correlation()
@@ -59,13 +60,9 @@ class AmnesiaGuard(TimedComponent):
         if self.groups:
             self._announce("its log has lost its end")
 
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            self._read_ends() if name == "ends" else self._refresh_map(self._on_map_read)
-
     def _read_ends(self) -> None:
         self._effects.append(StoreGet(self.correlation, ENDS_KEY))
-        self.timers.start("ends", self._node.now_ns + self._node.knobs.step_retry_ms * MILLISECOND_NS)
+        self.timers.start("ends", self._node.now_ns + self._node.knobs.step_retry_ms * MILLISECOND_NS, self._read_ends)
 
     def on_stored(self, stored: Stored) -> None:
         """Compare the log with the ends that this disk had reported before the process started."""
@@ -90,13 +87,13 @@ class AmnesiaGuard(TimedComponent):
             "caught up with the other members (docs/how-to/lost-disk.md)"
         )
         self._send_heartbeat()
-        self._refresh_map(self._on_map_read)
+        self._read_map()
 
     def _on_map_read(self, is_read: bool) -> None:
         """Learn the highest epoch that this node can have promised. The read began after the process did (I5)."""
         node = self._node
         if not is_read:
-            self.timers.start("map", node.now_ns + node.knobs.step_retry_ms * MILLISECOND_NS)
+            self.timers.start("map", node.now_ns + node.knobs.step_retry_ms * MILLISECOND_NS, self._read_map)
             return
         self.epoch = self.epoch or node.map.last_epoch
         for id in [id for id in self.groups if id not in node.map.groups and id not in self._replicas]:

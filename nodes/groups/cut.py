@@ -6,6 +6,7 @@ A pause is a lease. It ends by itself if the coordinator's next step does not ar
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS
@@ -73,7 +74,7 @@ class Pauses(TimedComponent):
             store.hold_back(lambda batch: not batch.is_read)
             store.at_cuts.awaited.append(log_position(pause.point))  # now, because keys go on expiring during the pause
             store.at_cuts.on_applied(store.applied)
-            self.timers.start(request.group, pause.until_ns)
+            self.timers.start(request.group, pause.until_ns, partial(self._check, request.group))
         reply(Stopped())
 
     def on_resume(self, request: Resume, reply: Reply[Resumed]) -> None:
@@ -94,10 +95,6 @@ class Pauses(TimedComponent):
             log.reply_when_confirmed("quorum", node.now_ns + node.answer_within_ns, on_confirmed, None, point[SEQ])
         self._end(request.group)
 
-    def on_deadline(self, now_ns: int) -> None:
-        for group in self.timers.pop_due(now_ns):
-            self._check(group)
-
     def _check(self, group: str) -> None:
         pause, now_ns = self._pauses[group], self._node.now_ns
         if now_ns >= pause.until_ns or not self._is_intact(pause):
@@ -106,7 +103,7 @@ class Pauses(TimedComponent):
         if pause.on_drained is not None and not pause.replica.store.locks.end.decisions:
             reply, pause.on_drained = pause.on_drained, None
             reply(Drained(pause.name))
-        self.timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
+        self.timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns, partial(self._check, group))
 
     def _unbroken(self, request: Stop | Resume) -> _Pause | None:
         pause = self._pauses.get(request.group)

@@ -91,13 +91,13 @@ class Handoffs(TimedComponent):
             if group in self._replicas:
                 self._replicas.use(group).store.flusher.hurry()
 
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            if name == "give":
-                for loss in [loss for loss in self._losses.values() if loss.close_ns < NEVER_NS]:
-                    self._give_if_resolved(loss)
-            elif name == "check" and self._unused_detached_ranges(self._node.map):
-                self._node.fetch_map()
+    def _give_closed(self) -> None:
+        for loss in [loss for loss in self._losses.values() if loss.close_ns < NEVER_NS]:
+            self._give_if_resolved(loss)
+
+    def _check_unused(self) -> None:
+        if self._unused_detached_ranges(self._node.map):
+            self._node.fetch_map()
 
     # ---- orders ----
 
@@ -165,12 +165,12 @@ class Handoffs(TimedComponent):
         # The keys would also wait for the flushes of the recipient and of other nodes. Allow those twice as long.
         now_ns = self._node.now_ns
         loss.close_ns = now_ns + min(2 * (now_ns - since_ns), FLUSH_WAIT_NS_MAX)
-        self.timers.start("give", now_ns)
+        self.timers.start("give", now_ns, self._give_closed)
 
     def _give_if_resolved(self, loss: _PendingLoss) -> None:
         node, locks = self._node, loss.replica.store.locks
         if node.now_ns < loss.close_ns:
-            self.timers.start("give", node.now_ns + POLL_NS)
+            self.timers.start("give", node.now_ns + POLL_NS, self._give_closed)
             return
         if not loss.deadline_ns:
             loss.deadline_ns = node.now_ns
@@ -180,7 +180,7 @@ class Handoffs(TimedComponent):
         self._replicas.try_use(loss.replica.id)  # apply committed entries first
         is_locked = self._has_transactions(loss.replica, loss.handed.ranges)
         if is_locked and node.now_ns < loss.deadline_ns:
-            self.timers.start("give", node.now_ns + POLL_NS)
+            self.timers.start("give", node.now_ns + POLL_NS, self._give_closed)
             return
         if is_locked and locks.closed:
             self._keep_open_until_ns = node.now_ns + node.answer_within_ns
@@ -211,7 +211,7 @@ class Handoffs(TimedComponent):
 
     def end_turn(self) -> None:
         if self._disk.detached_ranges:
-            self.timers.start_once("check", self._node.now_ns + SECOND_NS)
+            self.timers.start_once("check", self._node.now_ns + SECOND_NS, self._check_unused)
         if not self.detached_requests:
             return
         logged = [(r.id, r.store.ranges.handed) for r in self._replicas.values()]
@@ -225,7 +225,7 @@ class Handoffs(TimedComponent):
                 reply(Refused(NO_DETACHED_RANGE))
             else:
                 self.detached_requests.append((number, deadline_ns, reply))
-                self.timers.start_once("wake", deadline_ns)
+                self.timers.start_once("wake", deadline_ns, lambda: None)
 
     def _obstacle_to_gain(self, replica: Replica, handed: Handoff) -> str:
         """Return why a gain cannot be logged, or "" if it can (H5)."""

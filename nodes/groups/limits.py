@@ -29,11 +29,10 @@ class Limits(TimedComponent):
         self.sizes: dict[tuple[str, int], int] = {}
         """The bytes of each keyspace with a quota, by name and identity."""
 
-    def on_deadline(self, now_ns: int) -> None:
-        for _ in self.timers.pop_due(now_ns):
-            self.update()
-            self._report_drift()
-            self._age_history()
+    def _tick(self) -> None:
+        self.update()
+        self._report_drift()
+        self._age_history()
 
     def update(self) -> None:
         """Derive the limits from the map and the latest heartbeats."""
@@ -58,7 +57,7 @@ class Limits(TimedComponent):
         ttls_ms = {k.prefix: k.default_ttl_ms for k in keyspaces.values() if k.default_ttl_ms}
         self._replicas.set_write_limits(WriteLimits(ttls_ms, exceeded) if ttls_ms or exceeded else None)
         if self.sizes or any(keyspace.history_s is not None for keyspace in keyspaces.values()):
-            self.timers.start_once("tick", node.now_ns + TICK_NS)
+            self.timers.start_once("tick", node.now_ns + TICK_NS, self._tick)
 
     def _reported(self, keyspace: str) -> dict[str, int]:
         """Return the bytes by shard. During a handoff both groups or neither may count the rows, so none does."""

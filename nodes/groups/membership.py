@@ -130,7 +130,8 @@ class Membership(TimedComponent):
     def schedule_removal(self, group: str) -> None:
         """Start or cancel the removal timer after the group's record has changed."""
         if group in self._replicas and self._is_removable(self._replicas[group]):
-            self.timers.start_once(group, self._node.now_ns + int(self._node.knobs.remove_after_s * SECOND_NS))
+            due_ns = self._node.now_ns + int(self._node.knobs.remove_after_s * SECOND_NS)
+            self.timers.start_once(group, due_ns, partial(self._empty_if_removable, group))
         else:
             self.timers.stop(group)
 
@@ -151,16 +152,14 @@ class Membership(TimedComponent):
             and bool(log.last[SEQ] or replica.store.flusher.mark.last)
         )
 
-    def on_deadline(self, now_ns: int) -> None:
-        """Empty the replicas whose removal is due."""
-        for id in self.timers.pop_due(now_ns):
-            replica = self._replicas.use(id)
-            if self._is_removable(replica):
-                group = replica.log.group = self._node.map.groups[id]
-                replica.log.promise(group.epoch, group.nonce)
-                # The log is emptied first. It restarts at the watermark, so after a crash it still matches the state.
-                self.replace(replica, Watermark(), (), replica.store.flusher.mark.last)
-                self._disk.when_durable(partial(self._disk.query, Load(id, "", b"")))
+    def _empty_if_removable(self, id: str) -> None:
+        replica = self._replicas.use(id)
+        if self._is_removable(replica):
+            group = replica.log.group = self._node.map.groups[id]
+            replica.log.promise(group.epoch, group.nonce)
+            # The log is emptied first. It restarts at the watermark, so after a crash it still matches the state.
+            self.replace(replica, Watermark(), (), replica.store.flusher.mark.last)
+            self._disk.when_durable(partial(self._disk.query, Load(id, "", b"")))
 
     # ---- deletion: the group was deleted, or recovered without this replica ----
 

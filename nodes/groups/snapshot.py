@@ -96,10 +96,6 @@ class Snapshots(TimedComponent):
         if transfer and transfer.detached:
             self._disk.query(Drop(transfer.detached))
 
-    def on_deadline(self, now_ns: int) -> None:
-        for group in self.timers.pop_due(now_ns):
-            self._request_chunk(group)
-
     def _request_chunk(self, group: str) -> None:
         transfer = self._transfers[group]
         if not self._may_continue(transfer):
@@ -112,7 +108,7 @@ class Snapshots(TimedComponent):
         )
         self._calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
-        self.timers.start(group, self._node.now_ns + retry_ns)
+        self.timers.start(group, self._node.now_ns + retry_ns, partial(self._request_chunk, group))
 
     def _may_continue(self, transfer: _Transfer) -> bool:
         """Return whether the replica is still a learner of the same epoch, and so may discard its log (R8)."""
@@ -255,7 +251,8 @@ class Snapshots(TimedComponent):
     def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
         """Request the next chunk at the rate limit, to leave capacity for clients."""
         pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
-        self.timers.start(transfer.replica.id, max(transfer.requested_ns + pause_ns, self._node.now_ns))
+        due_ns = max(transfer.requested_ns + pause_ns, self._node.now_ns)
+        self.timers.start(transfer.replica.id, due_ns, partial(self._request_chunk, transfer.replica.id))
 
     def _on_detached_written(self, mark: Watermark, transfer: _Transfer) -> None:
         self._disk.detached_ranges[transfer.detached] = mark

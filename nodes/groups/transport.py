@@ -153,14 +153,10 @@ class Subscriptions(TimedComponent):
         self._changes |= {key: False for key in self._active if key not in wanted}
         self._change_some()
 
-    def on_deadline(self, now_ns: int) -> None:
-        for _ in self.timers.pop_due(now_ns):
-            self._change_some()
-
     def _change_some(self) -> None:
         for key in [*islice(self._changes, CHANGES_MAX)]:
             is_wanted = self._changes.pop(key)
             self._active.setdefault(key) if is_wanted else self._active.pop(key)
             self._effects.append(Subscribe(*key, is_wanted))
         if self._changes:
-            self.timers.start("change", self._node.now_ns + PAUSE_NS)
+            self.timers.start("change", self._node.now_ns + PAUSE_NS, self._change_some)

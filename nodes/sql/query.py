@@ -18,7 +18,6 @@ from bus_kv.core.disk import Failed, Feed, ShardBounds, Sql
 from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Publish, ReadFailovers, RowsWanted
 from bus_kv.core.node_calls import NO_ANSWER, NodeCalls
-from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, SqlFailed, SqlRefused, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import Codec, encode_cbor
@@ -30,7 +29,7 @@ from bus_kv.protocol.shard_map import Shard, ShardMap, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
 from bus_kv.protocol.status import ClusterStats
 from bus_kv.routing.router import being_replaced, keyspace_in_doubt, no_keyspace
-from nodes.context import Context
+from nodes.context import Context, TimedComponent
 from nodes.disk import NodeDisk
 from nodes.sql import cluster_views
 from nodes.sql.results import SqlResults
@@ -106,7 +105,7 @@ class _Attempt:
         return [s for s in self.map.shards.values() if s.keyspace not in self.map.staged]
 
 
-class SqlGateway:
+class SqlGateway(TimedComponent):
     def __init__(
         self,
         node: Context,
@@ -117,14 +116,13 @@ class SqlGateway:
         map_reader: MapReader,
         stats: Callable[[], ClusterStats],
     ) -> None:
-        self._node, self._effects, self._disk, self._calls = node, effects, disk, calls
+        super().__init__(node)
+        self._effects, self._disk, self._calls = effects, disk, calls
         self.source, self.results = source, SqlResults(node)
         self._map_reader, self._stats = map_reader, stats
         self._queries = 0
         self._attempts: dict[int, _Attempt] = {}
         """By the ticket of their `Sql` effect."""
-        self.timers: Timers[_Query] = Timers()
-        """The queries that pause between two attempts."""
         self._secrets = 0
 
     @property
@@ -189,12 +187,9 @@ class SqlGateway:
         elif not error.retriable or spent_ms > timeout_ms // 2:
             self._finish(query, error)
         else:
-            self.timers.start(attempt.read, self._node.now_ns + query.pause_ns, query)
+            retry = partial(self._map_reader.refresh, partial(self._attempt, query))
+            self.timers.start(attempt.read, self._node.now_ns + query.pause_ns, retry)
             query.trouble, query.pause_ns = error, min(2 * query.pause_ns, PAUSE_NS_MAX)
-
-    def on_deadline(self, now_ns: int) -> None:
-        for query in self.timers.pop_due(now_ns):
-            self._map_reader.refresh(partial(self._attempt, query))
 
     def _finish(self, query: _Query, outcome: bytes | BusKVError) -> None:
         self._queries -= 1

@@ -6,6 +6,7 @@ A cursor is "<node>.<secret>.<page>". The query's process has encoded the pages,
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.messages.base import Reply
@@ -60,8 +61,4 @@ class SqlResults(TimedComponent):
     def _use(self, name: str, result: _Result) -> None:
         self._results.pop(name, None)
         self._results[name] = result
-        self.timers.start(name, self._node.now_ns + KEPT_NS)
-
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            del self._results[name]
+        self.timers.start(name, self._node.now_ns + KEPT_NS, partial(self._results.pop, name))

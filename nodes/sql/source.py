@@ -66,7 +66,7 @@ class SqlSource(TimedComponent):
         span = self._tracer.begin("sql", [request.trace], attributes) if request.trace else None
         deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
-        self.timers.start(id, deadline_ns)
+        self.timers.start(id, deadline_ns, lambda: self._refuse(self._beginning[id], "its flush is slow"))
         tokens = Ranges.of([request.settled])
         for replica in replicas:
             confirm, fail = partial(self._confirm, read, replica), partial(self._on_confirmed, read, replica)
@@ -84,10 +84,6 @@ class SqlSource(TimedComponent):
             replica.store.flusher.barrier(partial(self._on_flushed, read))
         else:
             self._refuse(read, error.message.partition(";")[0])
-
-    def on_deadline(self, now_ns: int) -> None:
-        for id in self.timers.pop_due(now_ns):
-            self._refuse(self._beginning[id], "its flush is slow")
 
     def _on_flushed(self, read: _Beginning) -> None:
         read.unflushed -= 1

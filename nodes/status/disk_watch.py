@@ -61,16 +61,9 @@ class DiskWatch(TimedComponent):
     def start(self) -> None:
         self._check_at(self._node.now_ns + self._limit_ns)
 
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            if name == "check":
-                self._check(now_ns)
-            else:
-                self.faster_than = []
-
     def _check_at(self, due_ns: int) -> None:
         self._due_ns = due_ns
-        self.timers.start("check", due_ns)
+        self.timers.start("check", due_ns, lambda: self._check(self._node.now_ns))
 
     def _check(self, now_ns: int) -> None:
         node, began_ns, grace_ns = self._node, self._oldest_append_ns(), self._limit_ns // FASTER
@@ -135,6 +128,6 @@ class DiskWatch(TimedComponent):
             # A disk that cannot be read has no waiting time. Any disk that works is better.
             if beat.disk_fault and (beat.disk_wait_ms >= needed_ms or not beat.disk_wait_ms):
                 self.faster_than.append(id)
-        self.timers.start("compared", node.now_ns + 2 * self._limit_ns)
+        self.timers.start("compared", node.now_ns + 2 * self._limit_ns, self.faster_than.clear)
         if self.faster_than:
             self._send_heartbeat()

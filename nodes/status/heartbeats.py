@@ -67,24 +67,12 @@ class HeartbeatSender(TimedComponent):
     def is_full(self) -> bool:
         return len(self._poll_callbacks) >= self._node.knobs.calls_max
 
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            if name == "hello":
-                self._on_unique()
-            elif name == "poll":
-                self._end_poll()
-            elif name == "count":
-                self._count_shards()
-            else:
-                self.publish()
-                self.timers.start("heartbeat", now_ns + self.interval_ns)
-
     # ---- one process per node id ----
 
     def start(self) -> None:
         self.say_hello()
         wait_ns = self._node.knobs.hello_wait_ms * MILLISECOND_NS
-        self.timers.start("hello", self._node.now_ns + wait_ns)
+        self.timers.start("hello", self._node.now_ns + wait_ns, self._on_unique)
 
     def say_hello(self) -> None:
         """Check whether another process runs under this node's id."""
@@ -126,7 +114,7 @@ class HeartbeatSender(TimedComponent):
 
         for id in awaited:
             self._calls.send(id, HEARTBEAT_REQUEST, partial(on_body, id))
-        self.timers.start("poll", node.now_ns + (POLL_TIMEOUT_NS if awaited else 0))
+        self.timers.start("poll", node.now_ns + (POLL_TIMEOUT_NS if awaited else 0), self._end_poll)
 
     def _end_poll(self) -> None:
         self.timers.stop("poll")
@@ -141,7 +129,7 @@ class HeartbeatSender(TimedComponent):
             self._listed_after = map.lost_epochs
         elif self._is_removed_in(map):
             self._node.fetch_map()  # any client can publish a map change, so check the store
-        self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS // 10)
+        self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS // 10, self._count_shards)
 
     def on_stored(self, map: ShardMap) -> None:
         """Halt if the stored map confirms that an operator has removed this node."""
@@ -170,7 +158,11 @@ class HeartbeatSender(TimedComponent):
         """Send the next heartbeat as soon as possible."""
         if self._node.is_running:
             earliest_ns = self._sent_ns + min(HEARTBEAT_PAUSE_NS_MIN, self.interval_ns)
-            self.timers.start("heartbeat", max(self._node.now_ns, earliest_ns))
+            self.timers.start("heartbeat", max(self._node.now_ns, earliest_ns), self._tick)
+
+    def _tick(self) -> None:
+        self.publish()
+        self.timers.start("heartbeat", self._node.now_ns + self.interval_ns, self._tick)
 
     @property
     def interval_ns(self) -> int:
@@ -183,14 +175,14 @@ class HeartbeatSender(TimedComponent):
     def publish(self) -> None:
         node = self._node
         self._sent_ns = node.now_ns
-        self.timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS)
+        self.timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS, self._count_shards)
         beat = self._heartbeat()
         self._effects.append(Publish(node.config.subjects.heartbeat(node.config.id), beat.encode()))
 
     def _count_shards(self) -> None:
         for group in [replica.id for replica in self._replicas.values() if replica.log.is_active]:
             self._replicas.use(group).shard_sizes.count_if_due(self._node.map, self.beat)
-            self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS)
+            self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS, self._count_shards)
 
 
 def report_of(replica: Replica, map: ShardMap, guard: AmnesiaGuard) -> ReplicaReport:
@@ -230,13 +222,11 @@ class Suspicions(TimedComponent):
         """Suspected node -> time and content of the latest report."""
 
     def start(self) -> None:
-        self.timers.start("check", self._node.now_ns + SECOND_NS)
+        self.timers.start("check", self._node.now_ns + SECOND_NS, self._check)
 
-    def on_deadline(self, now_ns: int) -> None:
-        for _ in self.timers.pop_due(now_ns):
-            for event in self.find_silent():
-                self._effects.append(event)
-            self.start()
+    def _check(self) -> None:
+        self._effects.extend(self.find_silent())
+        self.start()
 
     def find_silent(self) -> list[Publish]:
         """Return a suspicion of each node that is silent in all groups.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TypeAlias
 
 from bus_kv.core.effects import Effects
@@ -42,7 +43,7 @@ class MapReader(TimedComponent):
     def fetch(self) -> None:
         """Refresh the local map soon, with at most one read in flight."""
         now_ns, self._is_wanted = self._node.now_ns, True
-        self.timers.start_once("fetch", max(self._fetched_ns + FETCH_PAUSE_NS, now_ns))
+        self.timers.start_once("fetch", max(self._fetched_ns + FETCH_PAUSE_NS, now_ns), self.fetch_now)
 
     def fetch_now(self) -> None:
         """Refresh the local map now, and stop waiting for an earlier read."""
@@ -85,7 +86,8 @@ class MapReader(TimedComponent):
     def _start_read(self, name: str, timeout_ns: int) -> None:
         self._in_flight[name] = self._effects.next_correlation()
         self._effects.append(StoreGet(self._in_flight[name], "map"))
-        self.timers.start(name, self._node.now_ns + timeout_ns)
+        on_timeout = self.fetch_now if name == "fetch" else partial(self._finish, name, "timed out", 0)
+        self.timers.start(name, self._node.now_ns + timeout_ns, on_timeout)
 
     def on_answer(self, correlation: int, failure: str | None, version: int) -> None:
         """Complete a read. The node has already adopted the stored map, which has this version."""
@@ -114,7 +116,7 @@ class MapReader(TimedComponent):
                 respond(result)
             self._start_waiters()
         elif failure is not None:
-            self.timers.start("fetch", self._node.now_ns + SECOND_NS)
+            self.timers.start("fetch", self._node.now_ns + SECOND_NS, self.fetch_now)
         elif self._is_wanted:
             self.fetch()
 
@@ -132,10 +134,3 @@ class MapReader(TimedComponent):
     @property
     def is_busy(self) -> bool:
         return bool(self._waiters or self._checkers)
-
-    def on_deadline(self, now_ns: int) -> None:
-        for name in self.timers.pop_due(now_ns):
-            if name == "fetch":
-                self.fetch_now()
-            else:
-                self._finish(name, "timed out", 0)
