@@ -42,7 +42,7 @@ from bus_kv.routing.pending import (
     PendingBatch,
     SendQueue,
     Slot,
-    split_expired,
+    split_late,
 )
 from bus_kv.routing.router import MAP_LAG_NS, UNREADABLE, Router, too_large
 from bus_kv.subjects import Subjects
@@ -370,7 +370,7 @@ class Session(Router[H]):
 
     def _on_expiry(self, pending: PendingBatch[H], now_ns: int) -> None:
         """Report the operations in flight whose deadline has passed. The attempt goes on."""
-        positions, others = split_expired(pending.deadlines_ns, now_ns)
+        positions, others = split_late(pending.deadlines_ns, now_ns)
         expired = pending.select(positions)
         pending.handles = [EXPIRED if pending.deadlines_ns[i] <= now_ns else h for i, h in enumerate(pending.handles)]
         if others:
@@ -399,7 +399,7 @@ class Session(Router[H]):
 
     def _before_send(self, pending: PendingBatch[H], now_ns: int) -> PendingBatch[H] | None:
         if (self._has_own_deadlines or self.is_stalled) and min(pending.deadlines_ns) <= now_ns:
-            expired, others = split_expired(pending.deadlines_ns, now_ns)
+            expired, others = split_late(pending.deadlines_ns, now_ns)
             self._finish(pending.select(expired), self._unavailable("", "the time limit has passed; send it again"))
             if not others:
                 return None

@@ -63,7 +63,7 @@ class Deadline(int):
     began_ns: int
 
 
-def split_expired(deadlines_ns: Sequence[int], now_ns: int) -> tuple[list[int], list[int]]:
+def split_late(deadlines_ns: Sequence[int], now_ns: int) -> tuple[list[int], list[int]]:
     """Return the positions whose deadline has passed, and the others."""
     expired = [i for i, deadline_ns in enumerate(deadlines_ns) if deadline_ns <= now_ns]
     return expired, [i for i, deadline_ns in enumerate(deadlines_ns) if deadline_ns > now_ns]
@@ -309,7 +309,7 @@ class SendQueue(Generic[H]):
         count = next((i for i, ns in enumerate(deadlines_ns) if ns > now_ns), len(deadlines_ns))
         if min(deadlines_ns[count:], default=NEVER_NS) > now_ns:
             return self.take(count)  # the usual case, and far cheaper in a long queue
-        taken, self.waiting = map(self.waiting.select, split_expired(deadlines_ns, now_ns))
+        taken, self.waiting = map(self.waiting.select, split_late(deadlines_ns, now_ns))
         return self._pending(taken)
 
     def _pending(self, taken: Columns[H]) -> PendingBatch[H]:

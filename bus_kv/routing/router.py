@@ -39,17 +39,7 @@ from bus_kv.protocol.quorum import below_min_quorum, members_up, min_quorums
 from bus_kv.protocol.replies import ColumnarReply, GroupReply
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap, suspect_after_ns
 from bus_kv.routing.peers import ANY, Peers, SendWindow
-from bus_kv.routing.pending import (
-    TRANSACTIONS,
-    WRITES,
-    Deadline,
-    H,
-    PendingBatch,
-    Route,
-    SendQueue,
-    Slot,
-    split_expired,
-)
+from bus_kv.routing.pending import TRANSACTIONS, WRITES, Deadline, H, PendingBatch, Route, SendQueue, Slot, split_late
 from bus_kv.subjects import REFRESHES, Subjects
 
 Result: TypeAlias = tuple[BatchReply, list[Any]] | GroupReply | BusKVError
@@ -491,7 +481,7 @@ class Router(Generic[H]):
         pending.to_any_replica = pending.at_one
         pending.by_shard = isinstance(failure, WrongShard) and pending.attempts > 1
         retry_ns = now_ns + pending.pause_ns(failure, self._knobs)
-        expired, others = split_expired(pending.deadlines_ns, retry_ns)
+        expired, others = split_late(pending.deadlines_ns, retry_ns)
         if (
             not failure.retriable
             or not others
