@@ -7,12 +7,12 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help runtime setup clients demo test test-all check docs up traces sim chaos bench pictures lock dist release clean
+.PHONY: help runtime setup clients demo test test-all check docs up traces sim chaos mutate bench pictures lock dist release clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
 PYTHONS := python3 python3.14 python3.13 python3.12 python3.11
-# Extra arguments for demo, test, up, traces, sim, chaos and bench, such as: make test ARGS='-k codec'
+# Extra arguments for demo, test, up, traces, sim, chaos, mutate and bench, such as: make test ARGS='-k codec'
 ARGS ?=
 
 BIN := .venv/bin
@@ -91,6 +91,9 @@ sim: setup  ## run the simulator: SEEDS=n runs n seeds, SEED=n replays one
 chaos: setup  ## inject faults into real processes under load, and check the history
 	@exec $(BIN)/python -m tests.chaos $(ARGS)
 
+mutate: .venv/with-mutate  ## change the code of replication, failover and writes, and list the changes that no test notices
+	@exec $(BIN)/python -m tests.mutation $(ARGS)
+
 bench: runtime  ## compare with JetStream KV, and with etcd and Redis if they are installed (needs Go)
 	@exec $(BIN)/python -m tests.bench.peers $(ARGS)
 
@@ -98,7 +101,7 @@ pictures: setup  ## make the pictures of the console in docs/pictures (needs chr
 	@exec $(BIN)/python -m tests.support.pictures
 
 # uv keeps the pins that it finds in its output file. So the files in .ci/ are subsets of requirements.lock.
-lock:  ## regenerate requirements.lock and its subsets in .ci/ from pyproject.toml (needs uv)
+lock:  ## regenerate the lock files from pyproject.toml (needs uv)
 	@compile() {
 		uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
 			--no-header --no-annotate --output-file "$$@"
@@ -106,6 +109,7 @@ lock:  ## regenerate requirements.lock and its subsets in .ci/ from pyproject.to
 	compile requirements.lock --all-extras --group dev --group docs pyproject.toml
 	cp requirements.lock .ci/build.lock && compile .ci/build.lock --group build
 	cp requirements.lock .ci/node.lock && compile .ci/node.lock --extra node pyproject.toml
+	compile tests/mutation/requirements.lock --group mutate --constraint requirements.lock
 
 dist: .venv/with-build  ## build the wheel and the sdist of the last commit in dist/
 	@exec $(BIN)/python .ci/release.py dist
@@ -152,6 +156,9 @@ endef
 
 .venv/with-dev: requirements.lock .venv/installed
 	$(call install_locked,the tools for development)
+
+.venv/with-mutate: tests/mutation/requirements.lock .venv/with-dev
+	$(call install_locked,the tools for mutation testing)
 
 # Otherwise every worker of the first run compiles every test module. That run reports the errors.
 .venv/collected: .venv/with-dev

@@ -1,0 +1,1 @@
+"""Mutation testing: `make mutate`. See docs/contributing.md."""
