@@ -73,6 +73,9 @@ def sample(count: int, seed: int, pattern: str) -> tuple[list[Mutant], int]:
             function = ".".join(getattr(each, "name", "") for each in outermost)
             if not isinstance(outermost[-1], ast.FunctionDef) or pattern not in f"{file}:{function}":
                 continue
+            message = getattr(around[-1], "msg", None)
+            if message and (span.start_line, span.start_column) >= (message.lineno, message.col_offset):
+                continue  # the message of an assertion is a comment
             is_default_argument = isinstance(around[-1], ast.FunctionDef)
             lines = range(around[-1].lineno, (around[-1].end_lineno if is_default_argument else span.end_line) + 1)
             name = f"{seed} {function} {source[span.start_line - 1]} {span.start_column} {code(mutation.mutated_node)}"
