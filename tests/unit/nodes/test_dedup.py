@@ -180,3 +180,45 @@ def test_clients_have_independent_numbers() -> None:
     window = DedupWindow(KNOBS, (), 0)
     log(window, make_batch("a", [(7, 0)]), bytes([CREATED]), 1, time_ms=0)
     assert window.seen(make_batch("b", [(7, 0)]), None) == {}
+
+
+@pytest.mark.parametrize(("numbers", "cold"), [((1, 2), []), ((2, 1), [0])])
+def test_a_run_out_of_order_counts_with_its_larger_index(
+    monkeypatch: pytest.MonkeyPatch, numbers: tuple[int, int], cold: list[int]
+) -> None:
+    monkeypatch.setattr(dedup, "WINDOW_BYTES_MAX", 2 * (dedup.RESULT_BYTES + dedup.NUMBER_BYTES))
+    window, batches = DedupWindow(KNOBS, (), 0), [make_batch("a", [(number, 0)]) for number in numbers]
+    for seq, batch in enumerate(batches):
+        log(window, batch, bytes([CREATED]), seq, time_ms=0)
+    window.evict_flushed(1)
+    assert window.cold(batches[0]) == cold
+
+
+@pytest.mark.parametrize("kept", [0, 1, 2, 3])
+def test_requests_that_were_rolled_back_are_new_and_take_no_more_memory(
+    monkeypatch: pytest.MonkeyPatch, kept: int
+) -> None:
+    monkeypatch.setattr(dedup, "WINDOW_BYTES_MAX", 12 * (dedup.RESULT_BYTES + dedup.NUMBER_BYTES))
+    window = DedupWindow(KNOBS, (), 0)
+    batches = [make_batch("a", [(3 * n + i, 0) for i in range(3)]) for n in range(4)]
+    for seq, batch in enumerate(batches, 1):
+        log(window, batch, bytes([CREATED]) * 3, seq, time_ms=0)
+    window.forget_after(kept)
+    assert [len(window.seen(batch, None)) for batch in batches] == [3] * kept + [0] * (4 - kept)
+    for seq, batch in enumerate(batches[kept:], kept + 1):
+        log(window, batch, bytes([CREATED]) * 3, seq, time_ms=0)
+    window.evict_flushed(4)
+    assert not any(map(window.cold, batches))
+
+
+@pytest.mark.parametrize("batch", [make_batch("a", [(1, 0)]), make_column([("a", 1)])])
+def test_a_client_is_remembered_for_a_window_after_its_last_write(batch: Batch) -> None:
+    window = DedupWindow(Knobs(dedup_window_ms=WINDOW_MS, dedup_clients_max=0, dedup_runs_max=0), (), 0)
+    log(window, batch, bytes([CREATED]), 1, time_ms=5)
+    window.forget_idle(6 + WINDOW_MS)
+    assert window.seen(batch, None), "its run is not on disk yet"
+    window.evict_flushed(1)
+    window.forget_idle(5 + WINDOW_MS)
+    assert window.cold(batch)
+    window.forget_idle(6 + WINDOW_MS)
+    assert not window.cold(batch)

@@ -53,6 +53,7 @@ class Primary:
             logged = rewritten(logged, result.replacement) if result.replacement else logged
             assert logged_writes(logged) == result.writes
             assert len(logged.batch.encode()) <= SIZES.batch
+            self.logged = logged
             self.window.add(logged.batch.clients or logged.batch.client, run_of(logged))
             self.locks.end.follow(logged)
             self.locks.commit(logged, self.seq)
@@ -158,6 +159,11 @@ def test_the_results_of_repeated_commands_fill_the_reply_too() -> None:
     assert primary.do(batch) == primary.do(batch)
 
 
+def test_the_largest_batch_of_counters_is_answered_in_one_reply() -> None:
+    batch = request(1, *[op("incr", "a", b"1")] * SIZES.operations)
+    assert not Primary(a=b"1" * 100).do(batch).failures
+
+
 # ---- limits ----
 
 
@@ -207,13 +213,20 @@ def test_a_refused_transaction_names_the_cause_and_returns_no_result() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "code"), [("", FAILED), (t.ABORTED, FAILED), (t.ABORTED_BY_CONFLICT, "CONFLICT"), (t.ABORTED_BY_QUOTA, QUOTA)]
+    ("kind", "code"),
+    [("", FAILED), (t.ABORTED, FAILED), (t.ABORTED_BY_CONFLICT, "CONFLICT"), (t.ABORTED_BY_QUOTA, QUOTA)],
 )
 def test_a_commit_after_the_abort_fails_for_the_same_reason(kind: str, code: str) -> None:
     primary = Primary()
     reply = primary.do(txn(9, op("abort", "a", step(kind).values[0] if kind else None)))
     assert error(reply, 1) == (code, False, "the transaction was aborted; begin it again")
     assert results(primary.do(txn(9, step(t.COMMITTED), op("put", "a", b"1")))) == [code] * 3
+
+
+def test_a_refused_transaction_is_logged_as_the_client_sent_it() -> None:
+    primary, batch = Primary(a=b"100"), txn(1, op("incr", "a", b"1"), op("check", at=None))
+    primary.do(batch)
+    assert primary.logged.batch.values == batch.values
 
 
 def test_a_prepare_returns_results_and_growth_but_writes_nothing() -> None:
@@ -227,9 +240,9 @@ def test_a_prepare_returns_results_and_growth_but_writes_nothing() -> None:
     assert (again.values, primary.values) == ([vote, None, b"1", None, None], {"b": b"1"})
 
 
-def test_an_intent_stores_its_operations_and_time_without_the_request_id() -> None:
+def test_an_intent_stores_its_operations_and_time_without_request_id_and_trace() -> None:
     primary, incr = Primary(a=b"1"), op("incr", "a", b"7")
-    primary.do(prepare(1, incr))
+    primary.do(replace(prepare(1, incr), traces=[(0, 2, f"00-{1:032}-{1:016}-01")]))
     [intent] = t.read_open_transactions(primary.locks.encoded).intents
     assert (intent.batch, intent.time_ms) == (joined(incr).encode(), 1000)
 
@@ -370,3 +383,11 @@ def test_a_repeated_get_does_not_see_a_later_put_of_its_batch() -> None:
     primary, batch = Primary(a=b"old"), request(1, op("get"), op("put", "a", b"new"))
     primary.do(batch)
     assert results(primary.do(batch)) == [UNKNOWN, b.REPLACED]
+
+
+def test_a_repeated_delete_prefix_reports_the_keys_that_it_deleted_the_first_time() -> None:
+    primary = Primary(a=b"1")
+    first = primary.do(request(1, op("erase"), op("delete"), op("erase")))
+    again = primary.do(request(1, op("erase")))
+    assert (again.outcomes, again.versions()) == (first.outcomes, [None, (3, 11), None])
+    assert results(primary.do(request(1, op("erase", "another prefix")))) == [MALFORMED]

@@ -118,6 +118,18 @@ def test_a_read_at_one_is_as_old_as_the_intent_on_its_key() -> None:
     assert held_ms >= (trio.now_ns - began_ns) // 1_000_000 > free_ms
 
 
+def test_a_follower_bounds_the_age_of_a_locked_key_too() -> None:
+    trio = Trio()
+    trio.serve()
+    batch = joined(step_batch(STEP.encode()), puts([b"m"]))
+    batch.client, batch.numbers, batch.indexes = "driver", [1, 1], [0, 1]
+    trio.nodes["n1"].replica.submit(Request(batch, batch.encode(), 1, LATE_NS, calling(trio.answers.append)))
+    began_ns = trio.now_ns
+    trio.settle()
+    [reply] = trio.get_anywhere("n2", b"m")
+    assert reply.read[2] >= (trio.now_ns - began_ns) // 1_000_000
+
+
 def test_a_get_does_not_overtake_a_blocked_put_of_its_batch() -> None:
     """An intent for reading blocks the put only, but a later get has to see that put."""
     locks = Locks(OpenTransactions([Intent(STEP, Batch(bytes([b.GET]), [b"m"]).encode())]).encode())

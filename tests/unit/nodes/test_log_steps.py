@@ -19,7 +19,7 @@ from bus_kv.protocol.shard_map import Group, Member
 from nodes.replication import follower
 from nodes.replication.local_log import Environment, Status
 from nodes.replication.log import ANNOUNCE_NS, ANNOUNCE_WRITE_NS, ReplicatedLog
-from tests.support.maps import a_group, members_of
+from tests.support.maps import a_group, a_map, members_of
 
 NOW = 100 * SECOND_NS
 KNOBS = Knobs(keepalive_ms=100, keepalive_idle_ms=1000, pull_retry_ms=500, answer_within_ms=1500)
@@ -123,7 +123,9 @@ def test_log_time_runs_from_the_opening_and_converts_to_local_time(primary: Node
     assert (logged.time_ms, logged.records) == (5007, [LogRecord(DISCARDED, [])])
 
 
-@pytest.mark.parametrize(("beyond_ms", "is_agreed", "goes_back"), [(1, True, True), (0, True, False), (1, False, False)])
+@pytest.mark.parametrize(
+    ("beyond_ms", "is_agreed", "goes_back"), [(1, True, True), (0, True, False), (1, False, False)]
+)
 def test_log_time_goes_back_only_if_the_clocks_agree_that_it_is_far_ahead(
     beyond_ms: int, is_agreed: bool, goes_back: bool
 ) -> None:
@@ -192,13 +194,30 @@ def test_a_read_asks_the_most_responsive_follower_and_then_all(primary: Node) ->
     assert primary.replies == [1, 2]
 
 
-@pytest.mark.parametrize(("level", "round", "to_all", "to_one"), [("one", 0, 0, 0), ("quorum", 1, 0, 1), ("all", 1, 1, 0)])
+@pytest.mark.parametrize(
+    ("level", "round", "to_all", "to_one"), [("one", 0, 0, 0), ("quorum", 1, 0, 1), ("all", 1, 1, 0)]
+)
 def test_a_round_reaches_as_many_members_as_its_level_needs(
     primary: Node, level: str, round: int, to_all: int, to_one: int
 ) -> None:
     assert (primary.log.request_round(level), len(primary.turn()), len(primary.sent)) == (round, to_all, to_one)
     primary.log.reply_when_confirmed(level, NEVER_NS, primary.replies.append, "read", 1)
     assert (len(primary.turn()), len(primary.sent)) == (to_all, 2 * to_one)
+
+
+def test_a_round_renews_the_lease_only_when_that_is_due(primary: Node) -> None:
+    primary.log.lease.on_map(a_map(), KNOBS)
+    primary.ack("n2", lease_ms=KNOBS.read_lease_ms)
+    assert all(map(primary.log.lease.covers_read, (NOW, NOW)))
+    for wait_ms, rounds in [(0, 0), (KNOBS.read_lease_ms // 2, 1)]:
+        assert (primary.wait(), primary.turn(), len(primary.sent)) == (wait_ms, [], rounds)
+
+
+def test_a_primary_answers_no_read_before_its_epoch_is_active() -> None:
+    node = Node("n1")
+    node.log.open(GROUP, 0)
+    node.log.reply_when_confirmed("quorum", NEVER_NS, node.replies.append, None, 0)
+    assert ([*map(type, node.replies)], node.log.next_deadline_ns(), node.log.lags()) == ([NotPrimary], NEVER_NS, {})
 
 
 def test_a_single_member_reads_without_a_round_but_only_what_is_committed() -> None:
@@ -222,7 +241,9 @@ def test_a_single_member_reads_without_a_round_but_only_what_is_committed() -> N
         ("all", True, ConsistencyNotMet, "not every member confirms; read with quorum"),
     ],
 )
-def test_a_late_request_says_what_is_missing(primary: Node, level: str, is_read: bool, error: type, message: str) -> None:
+def test_a_late_request_says_what_is_missing(
+    primary: Node, level: str, is_read: bool, error: type, message: str
+) -> None:
     if is_read:
         primary.log.reply_when_confirmed(level, NOW + 5 * MS, primary.replies.append, None, 1)
     else:
@@ -340,6 +361,25 @@ def test_a_round_is_confirmed_at_once_and_an_entry_when_it_is_durable() -> None:
         assert node.log.follower.on_read_index(m.ReadIndex("g1", epoch, f"t{epoch}", "n1", TO, 2, 0, 0, 0)) == has_work
 
 
+@pytest.mark.parametrize(("name", "lease_ms"), [("n2", KNOBS.read_lease_ms), ("n4", 0)])
+def test_only_a_member_grants_a_lease(name: str, lease_ms: int) -> None:
+    node = Node(name)
+    node.log.lease.on_map(a_map(), KNOBS)
+    node.receive()
+    node.fsync()
+    assert [ack.lease_ms for _, ack in node.sent] == [lease_ms]
+
+
+def test_a_follower_with_amnesia_applies_entries_but_acknowledges_none() -> None:
+    node = Node()
+    node.log.environment.amnesia = {"g1"}
+    node.receive(entry(1), commit=1)
+    node.log.take_rows()
+    assert node.log.on_durable(), "there is an entry to apply"
+    node.log.apply_committed()
+    assert (node.log.follower.acknowledge(), len(node.applied), node.sent) == (False, 1, [])
+
+
 def test_a_follower_is_fresh_once_its_own_clock_is_echoed_and_it_has_the_commit() -> None:
     node = Node()
     node.receive()
@@ -392,6 +432,21 @@ def test_entries_that_no_primary_can_have_sent_are_refused(bodies: list[bytes], 
     assert node.log.last == (2, 1)
 
 
+def test_an_entry_that_overlaps_the_applied_log_is_refused() -> None:
+    node = Node()
+    node.receive(entry(1), commit=1)
+    node.fsync()
+    node.log.apply_committed()
+    with pytest.raises(MalformedRequest, match=r"^an entry starts inside the committed log$"):
+        node.receive(LogEntry("g1", 2, 1, 2, (0, 0), 0, [LogRecord(WRITE, None, seqs=2)]).encode())
+
+
+def test_a_primary_that_the_message_does_not_list_is_still_sent_a_valid_fetch() -> None:
+    node = Node()
+    node.receive(previous=(2, 1), to={"n2": "i"})
+    assert node.requests[0][1] == m.Fetch("g1", 2, "t2", "", (0, 0))
+
+
 def test_a_damaged_log_is_not_replayed() -> None:
     with pytest.raises(ValueError, match="the log of group g1 has a gap before 2"):
         Node().log.replay(EntryRow("g1", 2, 2, entry(2)))
@@ -414,7 +469,9 @@ def test_a_follower_whose_disk_is_behind_takes_no_more_entries(monkeypatch: pyte
 
 
 @pytest.mark.parametrize(("early", "kept"), [(2, 2), (3, 0)])
-def test_a_bounded_number_of_early_entries_waits_for_each_gap(early: int, kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bounded_number_of_early_entries_waits_for_each_gap(
+    early: int, kept: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(follower, "EARLY_BYTES_MAX", 2 * len(entry(3)))
     node = Node()
     node.receive(entry(1))

@@ -7,6 +7,7 @@ import pytest
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS as MS
 from bus_kv.knobs import READ_LEASE_MS_MAX, SECOND_NS, Knobs
+from bus_kv.protocol.shard_map import settings_of
 from nodes.replication.lease import READING_NS, ReadLease
 from tests.support.maps import a_group, a_map, members_of
 
@@ -16,7 +17,7 @@ KNOBS = Knobs(read_lease_ms=100)
 
 def a_lease(members: str = "n1 n2 n3", round_trip_ms: int = 0) -> ReadLease:
     lease = ReadLease(0)
-    lease.on_map(a_map(round_trip_ms=round_trip_ms), KNOBS)
+    lease.on_map(a_map(settings=replace(settings_of(a_map(), KNOBS), round_trip_ms=round_trip_ms)), KNOBS)
     lease.begin(a_group(members=members_of(members)))
     return lease
 
