@@ -114,6 +114,7 @@ def primary() -> Node:
 
 
 def test_log_time_runs_from_the_opening_and_converts_to_local_time(primary: Node) -> None:
+    assert Node().log.clock_ms == NOW // MS, "without an opening it is local time"
     primary.now_ns += 7 * MS + 1
     assert (primary.log.clock_ms, primary.log.ns_at(5009), primary.log.age_ms) == (5007, NOW + 9 * MS, 8)
     primary.log.advance_time(5000)

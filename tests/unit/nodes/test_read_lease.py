@@ -13,11 +13,12 @@ from tests.support.maps import a_group, a_map, members_of
 
 NOW = 10 * SECOND_NS
 KNOBS = Knobs(read_lease_ms=100)
+SETTINGS = settings_of(a_map(), KNOBS)
 
 
 def a_lease(members: str = "n1 n2 n3", round_trip_ms: int = 0) -> ReadLease:
     lease = ReadLease(0)
-    lease.on_map(a_map(settings=replace(settings_of(a_map(), KNOBS), round_trip_ms=round_trip_ms)), KNOBS)
+    lease.on_map(a_map(settings=replace(SETTINGS, round_trip_ms=round_trip_ms)), KNOBS)
     lease.begin(a_group(members=members_of(members)))
     return lease
 
@@ -49,7 +50,7 @@ def test_a_lease_that_has_ended_takes_no_late_grant_and_is_not_renewed(is_turned
     lease = a_lease(round_trip_ms=1)
     lease.on_grant("n2", NOW, 100)
     if is_turned_off:
-        lease.on_map(a_map(), replace(KNOBS, read_lease=False))
+        lease.on_map(a_map(settings=replace(SETTINGS, read_lease=False)), KNOBS)
     else:
         lease.give_up()
     lease.on_grant("n2", NOW, 100)
