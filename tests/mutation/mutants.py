@@ -77,7 +77,8 @@ def sample(count: int, seed: int, pattern: str) -> tuple[list[Mutant], int]:
             if message and (span.start_line, span.start_column) >= (message.lineno, message.col_offset):
                 continue  # the message of an assertion is a comment
             is_default_argument = isinstance(around[-1], ast.FunctionDef)
-            lines = range(around[-1].lineno, (around[-1].end_lineno if is_default_argument else span.end_line) + 1)
+            last = (is_default_argument and around[-1].end_lineno) or span.end_line
+            lines = range(around[-1].lineno, last + 1)
             name = f"{seed} {function} {source[span.start_line - 1]} {span.start_column} {code(mutation.mutated_node)}"
             found.append((hashlib.sha256(name.encode()).digest(), file, function, lines, code, mutation))
     mutants = []

@@ -1,7 +1,7 @@
 """How a coordinator drives one attempt of a failover, and which heartbeats and faults decide the next one."""
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -36,7 +36,8 @@ class Driven:
         knobs = Knobs(step_retry_ms=500, attempt_timeout_ms=5000)
         self.context: Any = CoordinatorContext(CoordinatorConfig("c1", Subjects("x"), str), knobs, lambda _: None)
         group = replace(NEXT, attempts=((6, "earlier"),) * earlier)
-        self.context.map, self.context.now_ns, self.context.calls = map_of(group, 3), SECOND_NS, self
+        self.context.map, self.context.now_ns = map_of(group, 3), SECOND_NS
+        self.context.calls = cast(Any, self)
         self.view = self.context.view = healthy()
         self.asked: dict[str, Any] = {}
         self.failovers = Failovers(self.context)
