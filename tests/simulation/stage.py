@@ -87,6 +87,13 @@ class Stage:
         self.client.schedule()
         return handle
 
+    def administer(self, verb: str) -> str:
+        """Send an admin request and return its key in `outcomes`."""
+        assert isinstance(self.client.machine, Session)
+        self.client.machine.administer(verb, {}, verb, self.client.now_ns)
+        self.client.schedule()
+        return verb
+
     def _done(self, handles: Any, outcomes: Any) -> None:
         self.outcomes |= dict(zip(handles, outcomes, strict=True))
 

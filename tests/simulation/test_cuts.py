@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.client.session import Session
 from bus_kv.protocol.messages.cut import Drained, Stop
 from bus_kv.protocol.watch import Cursor
 from nodes.groups import cut as pauses
@@ -98,9 +97,7 @@ def test_a_cut_has_no_part_of_a_transaction_that_begins_after_the_drain(
         return 200 * MILLISECOND_NS if is_late and replica.store.locks.end.decisions else 0
 
     cluster.bus.extra_delay_ns, cluster.bus.distance_ns = delay_stop_ns, delay_decision_ns
-    assert isinstance(stage.client.machine, Session)
-    stage.client.machine.administer("cut", {}, "cut", stage.client.now_ns)
-    stage.client.schedule()
+    stage.administer("cut")
     stage.until(lambda: "cut" in stage.outcomes and sent[0] in stage.outcomes, "the cut and the transaction")
 
     cut = Cut(0, 0, list(Cursor.decode(stage.outcomes["cut"]["keyspaces"]["default"]["cursor"]).subranges))

@@ -6,11 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.protocol.watch import Cursor
 from nodes.kv import store
 from nodes.kv.index import Index
 from nodes.kv.refresh import ExpiriesAtCuts
 from tests.simulation.planted.search import expect_violation
+from tests.simulation.simulator.cuts import STEPS
 from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import MILLISECOND_NS
+from tests.simulation.stage import Stage
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,9 +25,24 @@ def test_no_refresh_is_lost_and_each_cut_has_its_ttls() -> None:
     assert sum(run(seed, has_cuts=True, has_refreshes=True).cuts for seed in range(1, 5)) > 0
 
 
-@pytest.mark.slow
 def test_a_cut_has_the_ttl_of_a_key_that_expires_during_its_pause() -> None:
-    run(51156, has_cuts=True, has_refreshes=True)
+    """`resume` is late. Writes wait for it, but expirations do not."""
+    stage = Stage()
+    stage.connect()
+    version = stage.request("put", key="a", value="v", ttl_ms=100)["version"]
+    stage.request("refresh", key="a", if_version=version, ttl_ms=150)
+    expires_at = stage.request("get", key="a")["expires_at"]
+
+    stage.cluster.bus.extra_delay_ns = lambda body: 250 * MILLISECOND_NS if STEPS[2] in body else 0
+    cut = stage.administer("cut")
+    stage.until(lambda: "value" not in stage.request("get", key="a"), "the expiration")
+    assert cut not in stage.outcomes
+    stage.until(lambda: cut in stage.outcomes, "the cut")
+
+    point = Cursor.decode(stage.outcomes[cut]["keyspaces"]["default"]["cursor"]).segments[0].point
+    assert point is not None
+    page = stage.request("scan", end="m", refreshed=((0, 0), point[:2]))
+    assert page["items"] == [{"key": b"a", "version": version, "expires_at": expires_at}]
 
 
 def followers_ignore_refreshes(patch: pytest.MonkeyPatch) -> None:

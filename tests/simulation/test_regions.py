@@ -14,11 +14,6 @@ def test_regions_are_cut_off_and_mended(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_diverged_replica_catches_up_although_each_reply_comes_after_the_retry() -> None:
-    run(46, has_regions=True)
-
-
-@pytest.mark.slow
 def test_a_failover_that_ignores_the_lease_of_a_cut_region_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     lease.no_wait(monkeypatch)
     with pytest.raises(Violation, match="RL5"):

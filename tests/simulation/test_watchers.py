@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol.messages.watch import KeyChanges
+from bus_kv.protocol.watch import FROM_BEGINNING, Cursor
 from nodes.groups import changes as feeds
 from nodes.kv import changes, store
 from nodes.kv.recent import Chunk, Recent
 from tests.simulation.planted.search import expect_violation
 from tests.simulation.simulator.run import run
+from tests.simulation.stage import Move, Stage
 from tests.support.slow import SOME_OR_ALL
 
 if TYPE_CHECKING:
@@ -24,11 +27,51 @@ def test_watchers_are_told_exactly_the_history(total: Callable[[Iterable[int]], 
     assert total(run(seed, has_watchers=True).told for seed in range(1, 21)) > 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [267, 2476])
-def test_seeds_that_have_found_a_bug(seed: int) -> None:
-    """An empty page claimed to have caught up. A former owner that lagged reported a cursor as lost."""
-    run(seed, has_watchers=True)
+def test_an_empty_page_of_values_does_not_claim_that_the_watch_has_caught_up() -> None:
+    """The second group has no values. Meanwhile a key of the first group has changed."""
+    stage = Stage()
+    stage.connect()
+    stage.request("put", key="a", value="old")
+    first = stage.request("changes", values=True)
+    assert (values_in(first), first["current"]) == ([b"old"], False)
+    stage.request("put", key="a", value="new")
+
+    empty = stage.request("changes", cursor=first["cursor"], wait_ms=0)
+    assert values_in(empty) == []
+    assert empty["lag_ms"] > 0
+    assert values_in(stage.request("changes", cursor=empty["cursor"], wait_ms=1000)) == [b"new"]
+
+
+def test_a_former_owner_that_lags_does_not_declare_a_cursor_lost() -> None:
+    """n3 misses the move of a shard. The cursor is in an old epoch of the new owner, which n3 takes for lost writes."""
+    stage = Move(keepalive_idle_ms=60_000)
+    cluster, old_epoch = stage.cluster, stage.cluster.map().groups["g2"].epoch
+    stage.lead("n2")
+    stage.lead("n1")
+    stage.is_lost = lambda to, fields: to == "n3" and "cursor" not in fields
+    stage.order()
+    stage.until(lambda: stage.is_in("g2"), "the move")
+
+    def poll(node: str, cursor: str) -> Any:
+        handle = stage.send("changes", {"key": "p", "cursor": cursor, "wait_ms": 0}, only=node)
+        stage.until(lambda: handle in stage.outcomes, "the changes")
+        return stage.outcomes[handle]
+
+    cursor = FROM_BEGINNING
+    for _ in range(2):  # a replay passes the epochs of both groups, one in each reply
+        cursor = poll("n1", cursor)["cursor"]
+    point, lagging = Cursor.decode(cursor).segments[0].point, cluster.replica("n3", "g1")
+    assert point is not None
+    assert lagging is not None
+    assert point[0] == old_epoch < lagging.log.group.epoch
+
+    outcome = poll("n3", cursor)
+    assert lagging.store.recent.until_ns, "n3 has tried to read its own replica"
+    assert isinstance(outcome, ShardUnavailable)
+
+
+def values_in(reply: dict[str, Any]) -> list[bytes]:
+    return [change["value"] for change in reply["changes"]]
 
 
 @pytest.mark.slow

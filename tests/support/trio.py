@@ -190,17 +190,18 @@ class Trio:
 
     def fetch(self, name: str) -> None:
         """Serve a replica's fetch requests from the other nodes' disks until none is left."""
-        node = self.nodes[name]
-        fetches = [call for call in node.calls if isinstance(call[1], Fetch)]
-        while fetches:
-            node.calls.remove(fetches[0])
-            to, fields, then = fetches[0]
-            source, after = self.nodes[to], fields.after
-            have = [(e.epoch, e.last) for e in source.log if e.last <= after[1] and e.epoch <= after[0]]
-            rows = [entry for entry in source.log if not have or entry.last > after[1]]
-            answer = LogPage(have[-1] if have else None, rows)
-            reply_to_fetch(source.replica.log, source.replica.log.promised, after, then, answer)
-            fetches = [call for call in node.calls if isinstance(call[1], Fetch)]
+        while fetches := [call for call in self.nodes[name].calls if isinstance(call[1], Fetch)]:
+            self.answer_fetch(name, fetches[0])
+
+    def answer_fetch(self, name: str, call: tuple[str, Any, Any]) -> None:
+        """Serve one of a replica's fetch requests."""
+        self.nodes[name].calls.remove(call)
+        to, fields, then = call
+        source, after = self.nodes[to], fields.after
+        have = [(e.epoch, e.last) for e in source.log if e.last <= after[1] and e.epoch <= after[0]]
+        rows = [entry for entry in source.log if not have or entry.last > after[1]]
+        answer = LogPage(have[-1] if have else None, rows)
+        reply_to_fetch(source.replica.log, source.replica.log.promised, after, then, answer)
 
     def read_discarded(self, name: str) -> None:
         """Serve the disk queries for truncated entries, after deleting those already reported."""

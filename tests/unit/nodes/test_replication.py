@@ -362,6 +362,29 @@ def test_a_gap_is_fetched(trio: Trio) -> None:
     assert trio["n1"].applied_seq == trio["n1"].last[1]
 
 
+def test_a_diverged_replica_catches_up_although_each_reply_comes_after_the_retry(trio: Trio) -> None:
+    """The search for the shared position takes two requests. A retry must not start it again."""
+    trio.put("n1", b"lost", b"1")
+    trio.deliver(trio.messages("n1"), "n3")
+    trio.fsync("n3")
+    trio["n2"].promise(2, "t2")
+    trio.open(trio.record("n2", "n2", "n3", epoch=2))
+    trio.fsync("n2")
+    trio.messages("n2")  # the opening entry is lost
+    trio.deliver(trio.keep_alive("n2"), "n3")
+    assert (trio["n2"].last, trio["n3"].last) == ((2, 2), (1, 2))
+
+    catch_up, requests = trio["n3"].follower.catch_up, trio.nodes["n3"].calls
+    for after in ((1, 2), (1, 1)):
+        trio.now_ns = catch_up.retry_ns
+        catch_up.on_deadline(trio.now_ns)
+        first, retry = requests
+        assert first[1].after == after
+        trio.answer_fetch("n3", first)
+        trio.answer_fetch("n3", retry)
+    assert trio["n3"].last == (2, 2)
+
+
 # ---- R7: failover ----
 
 
