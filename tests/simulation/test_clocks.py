@@ -123,7 +123,7 @@ def test_a_log_that_is_ahead_goes_back_with_the_next_epoch() -> None:
 
 @pytest.mark.parametrize("heard", [(), ("n1",)], ids=["alone", "tied"])
 def test_a_new_group_does_not_begin_by_one_slow_clock(heard: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A TTL that begins weeks in the past ends as soon as the time is corrected (seed 62108)."""
+    """A TTL that begins weeks in the past ends as soon as the time is corrected."""
     story = Story(is_ready=False)
     cluster, accept = story.cluster, Monitor._accept
     story.until(lambda: "g1" in cluster.map().groups)

@@ -469,7 +469,7 @@ def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None
 
 
 def test_a_first_epoch_that_may_have_served_is_sealed_after_a_restore() -> None:
-    """Only the lost map and the primary's lost disk knew of the activation (seed 7800). n2 has the entries."""
+    """Only the lost map and the primary's lost disk knew of the activation. n2 has the entries."""
     members = (Member("n1", "i1"), Member("n2", "i2"))
     map = a_map(a_group(epoch=5, members=members, state=GroupState.RECOVERING), version=5)
     view = restoring_view(map, ("n2", 5, "t5"))

@@ -35,11 +35,12 @@ def test_a_cut_has_the_ttl_of_a_key_that_expires_during_its_pause() -> None:
 
     stage.cluster.bus.extra_delay_ns = lambda body: 250 * MILLISECOND_NS if STEPS[2] in body else 0
     cut = stage.administer("cut")
-    stage.until(lambda: "value" not in stage.request("get", key="a"), "the expiration")
+    stage.world.run_until(stage.world.now_ns + 200 * MILLISECOND_NS)
+    assert "value" not in stage.request("get", key="a")
     assert cut not in stage.outcomes
     stage.until(lambda: cut in stage.outcomes, "the cut")
 
-    point = Cursor.decode(stage.outcomes[cut]["keyspaces"]["default"]["cursor"]).segments[0].point
+    point = Cursor.decode(stage.outcomes[cut]["keyspaces"]["default"]["cursor"]).subranges[0].point
     assert point is not None
     page = stage.request("scan", end="m", refreshed=((0, 0), point[:2]))
     assert page["items"] == [{"key": b"a", "version": version, "expires_at": expires_at}]

@@ -10,6 +10,7 @@ from tests.support.slow import slow
 
 @pytest.mark.parametrize("seed", [16, *map(slow, (23, 24, 25, 26, 34))])
 def test_regions_are_cut_off_and_mended(seed: int) -> None:
+    """The seeds are a sample with three to seven nodes and both lengths of the lease."""
     assert run(seed, has_regions=True).acknowledged
 
 

@@ -60,7 +60,7 @@ def test_a_former_owner_that_lags_does_not_declare_a_cursor_lost() -> None:
     cursor = FROM_BEGINNING
     for _ in range(2):  # a replay passes the epochs of both groups, one in each reply
         cursor = poll("n1", cursor)["cursor"]
-    point, lagging = Cursor.decode(cursor).segments[0].point, cluster.replica("n3", "g1")
+    point, lagging = Cursor.decode(cursor).subranges[0].point, cluster.replica("n3", "g1")
     assert point is not None
     assert lagging is not None
     assert point[0] == old_epoch < lagging.log.group.epoch

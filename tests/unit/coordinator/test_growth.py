@@ -132,6 +132,18 @@ def test_a_large_shard_is_split_at_once_and_merged_long_after_it_has_shrunk() ->
     assert [*world.map.shards] == ["s1", named], "an operator's bound stays"
 
 
+def test_a_bound_that_is_needed_again_right_after_its_merge_stays() -> None:
+    """Otherwise splits and merges could alternate for ever."""
+    world = one_group()
+    for shards_after_shrinking in (1, 2):
+        world.put(range(100), 3 * MB)
+        world.run(10)
+        assert len(world.map.shards) == 2
+        world.put(range(100), 1)
+        world.run(KNOBS.tidy_after_s + 100)
+        assert len(world.map.shards) == shards_after_shrinking
+
+
 def test_automatic_splits_leave_room_in_the_map() -> None:
     world = one_group(max_payload_bytes=20_000)
     world.put(range(1000), 200 * MB)

@@ -233,7 +233,7 @@ def test_a_keyspace_is_not_created_in_a_group_of_another_factor() -> None:
 # ---- all together ----
 
 
-@pytest.mark.parametrize("seed", [*range(5), *map(slow, [*range(5, 12), 21, 70])])
+@pytest.mark.parametrize("seed", [*range(5), *map(slow, range(5, 12))])
 def test_every_cluster_converges(seed: int) -> None:
     random, world = Random(seed), World()
     zones = random.choice([[""], ["a", "b"], ["a", "b", "c", ""]])

@@ -85,7 +85,7 @@ def test_a_reply_with_a_failure_of_no_operation_is_dropped() -> None:
 
 
 def test_operations_of_a_batch_on_a_locked_key_are_retried_together() -> None:
-    """Otherwise the get could overtake the put (seed 7249)."""
+    """Otherwise the get could overtake the put."""
     gateway = Gateway()
     node = gateway.node
     batch = Batch(bytes([b.PUT, b.GET, b.GET]), [b"held", b"free", b"held"], [b"v", None, None])
