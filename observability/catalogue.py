@@ -31,12 +31,6 @@ class Metric:
         """The name as OpenTelemetry translates it for Prometheus, without the suffix of a counter or a histogram."""
         return prometheus_label(self.name) + _PROMETHEUS_UNITS.get(self.unit, "")
 
-    @property
-    def series(self) -> tuple[str, ...]:
-        """The names that Prometheus stores."""
-        suffixes = {COUNTER: ("_total",), HISTOGRAM: ("_bucket", "_sum", "_count")}
-        return tuple(self.prometheus_name + s for s in suffixes.get(self.kind, ("",)))
-
 
 def prometheus_label(attribute: str) -> str:
     return attribute.replace(".", "_")

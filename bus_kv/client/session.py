@@ -403,8 +403,7 @@ class Session(Router[H]):
             self._finish(pending.select(expired), self._unavailable("", "the time limit has passed; send it again"))
             if not others:
                 return None
-            whole, pending = pending, pending.select(others)
-            pending.to_any_replica = whole.to_any_replica
+            pending = pending.select(others)
         if not self.is_stalled:
             return self._keep_order(pending, now_ns)
         pending.id = pending.held_id = self._next_id()

@@ -36,7 +36,7 @@ class DiskQuery(Generic[Result]):
     """An effect that completes with one `Answered` event, which has a `Result` or `Failed`."""
 
     ticket: int = field(default=0, kw_only=True)
-    """Assigned by `Context.query_disk`."""
+    """Assigned by `NodeDisk.query`."""
 
     def answer(self, result: Result | Failed) -> Answered:
         return Answered(self.ticket, result)
@@ -60,7 +60,7 @@ class Answered:
 
 
 class QueryDisk(Protocol):
-    """`Context.query_disk`. Pass a function or a lambda, because mypy does not check a `partial` as a callback."""
+    """`NodeDisk.query`. Pass a function or a lambda, because mypy does not check a `partial` as a callback."""
 
     def __call__(self, query: DiskQuery[Result], on_result: Callable[[Result | Failed], None], /) -> None: ...
 

@@ -516,6 +516,7 @@ class PendingBatch(Retried, Generic[H]):
             [self.deadlines_ns[i] for i in positions],
             self.batch.select(positions),
             at_one=self.at_one,
+            to_any_replica=self.to_any_replica,
             is_one_request=self.is_one_request,
             only_group=self.only_group,
             may_be_applied=self.may_be_applied,
@@ -530,10 +531,7 @@ class PendingBatch(Retried, Generic[H]):
         if count < 2 or (batch.atomic and not batch.is_multi_txn):
             return []
         middle = batch.transactions()[-1].start if batch.atomic else count // 2
-        halves = [self.select(range(middle)), self.select(range(middle, count))]
-        for half in halves:
-            half.to_any_replica = self.to_any_replica
-        return halves
+        return [self.select(range(middle)), self.select(range(middle, count))]
 
     def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch[H]]]:
         """Fill in the default level and return (group, piece) pairs. The group is None if no single one owns a piece.

@@ -427,7 +427,6 @@ class Router(Generic[H]):
             self._retry_later(pending.select(positions), failures[positions[0]], now_ns)
         if left:
             rest = pending.select(left)
-            rest.to_any_replica = pending.to_any_replica
             if done and pending.is_read and all(map(self._is_bulk, rest.handles)):
                 # Nobody knew how much there is to read, so the default limit applies to each reply.
                 rest.deadlines_ns = [
@@ -519,7 +518,6 @@ class Router(Generic[H]):
             self._retry_later(pending, self._unavailable(""), now_ns)
             return
         for id, piece in pending.split_by_group(self.map):
-            piece.to_any_replica = pending.to_any_replica
             group = self._group(id or "")
             if group is None:
                 self._on_no_group(piece, self.map, now_ns)

@@ -343,9 +343,7 @@ class Gateway(Router[Caller]):
         is_cold = {i for i in cold if type(i) is int}.__contains__
         for choose in (filterfalse, filter):
             if positions := [*choose(is_cold, range(len(pending.handles)))]:
-                piece = pending.select(positions)
-                piece.to_any_replica = pending.to_any_replica
-                self._dispatch(piece, now_ns)
+                self._dispatch(pending.select(positions), now_ns)
 
     def _submit_locally(self, pending: PendingBatch[Caller]) -> bool:
         if pending.node != self._name:

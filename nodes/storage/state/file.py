@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 import cbor2
 import duckdb
@@ -308,9 +308,6 @@ class StateFile:
         self._dead_from = {}
         recount_segments(db, f"space = {tablespace}")
         return True
-
-    def fetch(self, statement: str) -> list[Any]:
-        return self._instance.execute(statement).fetchall()
 
     def wal_bytes(self) -> int:
         try:

@@ -17,12 +17,13 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.messages.events import Timeline
 from bus_kv.runtime.otlp import is_otlp_enabled
 from observability import log as log_module
-from observability.catalogue import PROCESS, SERVER_METRICS, prometheus_label
+from observability.catalogue import COUNTER, HISTOGRAM, PROCESS, SERVER_METRICS, prometheus_label
 from observability.log import JsonFormatter, Repeats, set_up_logging
 
 FOLDER = Path(log_module.__file__).parent
 LABELS = {prometheus_label(a) for m in SERVER_METRICS for a in (PROCESS, *m.attributes)}
-SERIES = {name for metric in SERVER_METRICS for name in metric.series}
+SUFFIXES = {COUNTER: ["_total"], HISTOGRAM: ["_bucket", "_sum", "_count"]}
+SERIES = {metric.prometheus_name + end for metric in SERVER_METRICS for end in SUFFIXES.get(metric.kind, [""])}
 WORDS = {"by", "on", "or", "and", "unless"}
 
 

@@ -91,7 +91,7 @@ def test_reopening_the_file_writes_nothing_of_what_is_in_memory(tmp_path: Path) 
         file.do(lambda db: db.execute("DELETE FROM state.kv_1"))
         file.reattach()
         assert file.path.read_bytes() == before
-        assert file.fetch("SELECT count(*) FROM state.kv_1") == [(0,)]
+        assert file._instance.execute("SELECT count(*) FROM state.kv_1").fetchall() == [(0,)]
 
 
 def test_a_read_that_runs_out_of_memory_gets_more(tmp_path: Path) -> None:

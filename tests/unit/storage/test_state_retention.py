@@ -54,10 +54,18 @@ def test_each_keyspace_keeps_its_own_history(tmp_path: Path, monkeypatch: pytest
     rules.apply(file, history_ms)
     while rules.shorten_histories(file, history_ms):
         pass
-    kept = file.fetch("SELECT key[:4], list(time_ms // 1000 ORDER BY seq) FROM state.oplog GROUP BY 1")
+    kept = file._instance.execute(
+        "SELECT key[:4], list(time_ms // 1000 ORDER BY seq) FROM state.oplog GROUP BY 1"
+    ).fetchall()
     assert dict(kept) == {short: [9], usual: [6, 9], long: [2, 4, 6, 9]}
-    assert dict(file.fetch("SELECT low, time_ms FROM state.forgotten")) == {short: 6000, usual: 4000, long: 1000}
-    assert file.fetch("SELECT round(sum(written * share)) FROM state.lots") == [(7,)], "for the size limit"
+    assert dict(file._instance.execute("SELECT low, time_ms FROM state.forgotten").fetchall()) == {
+        short: 6000,
+        usual: 4000,
+        long: 1000,
+    }
+    assert file._instance.execute("SELECT round(sum(written * share)) FROM state.lots").fetchall() == [(7,)], (
+        "for the size limit"
+    )
     file.close()
 
 
