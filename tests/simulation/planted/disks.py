@@ -90,7 +90,7 @@ def promises_are_reported_before_their_fsync(monkeypatch: pytest.MonkeyPatch) ->
         report = report_of(replica, map, guard)
         return replace(report, durable=report.durable and report.durable._replace(promised=replica.log.epoch))
 
-    monkeypatch.setattr(heartbeats, "report_of", hasty)
+    monkeypatch.setattr("nodes.node.report_of", hasty)
 
 
 def any_other_disk_is_faster(monkeypatch: pytest.MonkeyPatch) -> None:
