@@ -8,7 +8,7 @@ export const feeds = ({ minutes = "60" }) => ({ load: { minutes } });
 /** The count of a busy hour would not fit its column. */
 const total = (n) => (n < 1e6 ? count(n) : `${rate(n / 1e6)} M`);
 
-/** These operations always have the same line. The others share the rest. */
+/** These operations always have the same line. The others take the next free ones. */
 const STYLES = ["get", "put", "delete", "scan", "incr", "touch", "history"];
 const WINDOWS = { 1: "1 min", 5: "5 min", 15: "15 min", 60: "1 hour" };
 const PLOTS = { rates: "Operations per second", p50s: "Latency p50, ms", p99s: "Latency p99, ms" };

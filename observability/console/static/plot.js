@@ -1,9 +1,17 @@
 // Draws series with uPlot. Each has a colour and a dash pattern, so the colour is never alone.
 
-const COLOURS = ["#3b78d8", "#c9701c", "#1f9488", "#a05ad0", "#cf5480", "#7f8a96", "#94901a", "#2f9bc4"]; // prettier-ignore
+/** There are more colours than kinds of operations. Each is visible on the light page and on the dark one. */
+const COLOURS = [
+  "#3b78d8", "#c9701c", "#1f9488", "#a05ad0", "#cf5480", "#7f8a96", "#94901a",
+  "#f080f0", "#107010", "#10c020", "#30b0f0", "#f09090", "#905040", "#b01090",
+  "#50c0a0", "#506080", "#d01010", "#e0a010", "#6040e0", "#a090f0", "#707030",
+  "#b0a080", "#906090", "#409010", "#c080b0", "#e050c0", "#f05040", "#107060",
+]; // prettier-ignore
 const DASHES = [[], [7, 3], [2, 2], [8, 2, 2, 2], [4, 4], [2, 5], [12, 3], [2, 2, 2, 6]];
 const plain = new Intl.NumberFormat("en", { maximumSignificantDigits: 12 });
 const CHAR_PX = 7;
+/** Without the legend, which takes as many lines as it needs. */
+const HEIGHT_PX = 188;
 const DAY_S = 86400;
 /** The distances between time labels, in seconds. uPlot's own have gaps that can leave room for a single label. */
 const TIME_STEPS = [
@@ -35,7 +43,7 @@ export function plot(id, { xs, series, isTime, names, xLabel, format = String })
   const element = document.getElementById(id);
   if (!element) return;
   const { color, borderColor } = getComputedStyle(element);
-  const size = { width: element.clientWidth, height: element.clientHeight - 44 };
+  const size = { width: element.clientWidth, height: HEIGHT_PX };
   const data = [xs, ...series.map((one) => one.values)];
   const shape = JSON.stringify([series.map((s) => s.label), isTime, names, xLabel, color, size]);
   if (element.shape === shape) return element.plot.data[0] === xs || element.plot.setData(data);

@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
+from bus_kv.protocol.batch import KIND_NAMES
 from tests.support.cluster import cluster_on, until
 from tests.support.console import chromium, console_on, page_of
 from tests.support.replicas import NO_DETECTION
@@ -176,6 +177,31 @@ async def test_load_has_the_earlier_load_and_names_the_hot_key_and_its_shard(pag
 
     await column(page, "Hottest keys").first.get_by_role("link").click()
     await expect(page.locator(".value")).to_have_text("hot")
+
+
+async def test_load_shows_every_operation_in_the_legend_with_its_own_colour(browser: Browser, url: str):
+    queries = ("scan", "count", "history", "delete_prefix", "export", "refreshed", "import", "receipt", "slice")
+    names = sorted({*KIND_NAMES.values(), *queries})
+    # No cheap workload has every kind of operation, so the page gets them added to its feed.
+    with_names = """names => {
+        const parse = JSON.parse;
+        JSON.parse = (text) => {
+            const feeds = parse(text), [first] = feeds.load?.operations ?? [];
+            if (first) feeds.load.operations = names.map((name) => ({ ...first, name }));
+            return feeds;
+        };
+    }"""
+    async with page_of(browser, url) as page:
+        await page.evaluate(with_names, names)
+        await visit(page, "load")
+        entries = page.locator("#rates .u-legend tr")  # the first shows the time under the cursor
+        for width in (1360, 900, 360):
+            await page.set_viewport_size({"width": width, "height": 2000})
+            await expect(entries).to_have_count(1 + len(names))
+            for entry in await entries.all():
+                await expect(entry).to_be_in_viewport(ratio=0.99)  # a clipped part does not count
+        colours = await page.locator("#rates").evaluate("e => e.plot.series.slice(1).map((one) => one.stroke())")
+        assert len({*colours}) == len(names)
 
 
 # ---- Data ----
