@@ -13,6 +13,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 BUILD = ROOT / "build" / "docs"
+MERMAID = Path(__file__).parent / "node_modules" / "@mermaid-js" / "tiny"
+"""Draws the diagrams. `make docs` installs it. `make check` checks the links without it."""
 LINK = re.compile(r"\]\((?!\w+:)([^)#\s]*)(#[^)\s]*)?\)")
 """A link within the repository: its path and its anchor."""
 FENCE = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
@@ -27,6 +29,8 @@ def build(root: Path = ROOT, folder: Path = BUILD) -> str:
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(docs, pages)
     (pages / "zensical.toml").rename(folder / "zensical.toml")
+    if MERMAID.exists():  # with its licences
+        shutil.copytree(MERMAID, pages / "mermaid", ignore=shutil.ignore_patterns("*.md", "*.json"))
     # Documents that no page links to are built too, so that their links are checked.
     folders = [one for one in root.glob("[!.]*/") if one.name not in ("build", "dist")]
     files = [*root.glob("*.md"), *docs.rglob("*.md"), *[page for one in folders for page in one.rglob("DESIGN.md")]]
@@ -53,6 +57,9 @@ def build(root: Path = ROOT, folder: Path = BUILD) -> str:
             parts = FENCE.split(file.read_text())
             parts[::2] = [_BEFORE_LIST.sub(r"\1\n", LINK.sub(relink, prose)) for prose in parts[::2]]
             text = "".join(parts)
+            if "```mermaid" in text and MERMAID.exists():  # otherwise the theme would load it from the internet
+                script = os.path.relpath(pages / "mermaid/dist/mermaid.tiny.js", place(file).parent)
+                text += f'\n<script src="{script}"></script>\n'
         else:
             content = file.read_text() if file.is_file() else "\n".join(sorted(p.name for p in file.glob("[!_.]*")))
             text = f"# `{file.relative_to(root)}`\n\n`````{file.suffix[1:] or 'text'}\n{content}\n`````\n"

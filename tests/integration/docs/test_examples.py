@@ -94,6 +94,14 @@ async def test_the_readme_and_the_guides_for_python(
 
 
 @pytest.mark.slow
+async def test_the_home_page(one_node: Cluster, tmp_path: Path) -> None:
+    (example,) = blocks("docs/index.md", "python")
+    assert URL in example
+    example = example.replace(URL, f'{one_node.url}", root="{one_node.root}')
+    assert await run(sys.executable, "-c", example, folder=tmp_path) == shown(example)
+
+
+@pytest.mark.slow
 async def test_the_guides_for_sql_and_names(cluster: Cluster, tmp_path: Path) -> None:
     url = f'"{cluster.url}", root="{cluster.root}"'
     body = "".join(blocks("docs/how-to/sql.md", "python") + blocks("docs/how-to/client-names.md", "python"))
