@@ -191,15 +191,19 @@ async def test_load_shows_every_operation_in_the_legend_with_its_own_colour(brow
             return feeds;
         };
     }"""
+    clipped = """[...document.querySelectorAll(".u-legend tr")].filter((row) => {
+        const own = row.getBoundingClientRect(), plot = row.closest(".plot").getBoundingClientRect();
+        return own.top < plot.top || own.bottom > plot.bottom || own.right > plot.right + 1;
+    }).map((row) => row.textContent)"""
     async with page_of(browser, url) as page:
         await page.evaluate(with_names, names)
-        await visit(page, "load")
-        entries = page.locator("#rates .u-legend tr")  # the first shows the time under the cursor
-        for width in (1360, 900, 360):
-            await page.set_viewport_size({"width": width, "height": 2000})
-            await expect(entries).to_have_count(1 + len(names))
-            for entry in await entries.all():
-                await expect(entry).to_be_in_viewport(ratio=0.99)  # a clipped part does not count
+        for width in (1360, 360):
+            await visit(page, "cluster")
+            await expect(page.locator("#rates")).to_have_count(0)
+            await page.set_viewport_size({"width": width, "height": 860})
+            await visit(page, "load")
+            await expect(page.locator("#rates .u-legend tr")).to_have_count(1 + len(names))  # the first has the time
+            assert await page.evaluate(clipped) == []
         colours = await page.locator("#rates").evaluate("e => e.plot.series.slice(1).map((one) => one.stroke())")
         assert len({*colours}) == len(names)
 
