@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from bus_kv.protocol.batch import KIND_NAMES
+from bus_kv.protocol.operations import KIND_NAMES
 from tests.support.cluster import cluster_on, until
 from tests.support.console import chromium, console_on, page_of
 from tests.support.replicas import NO_DETECTION
