@@ -8,6 +8,7 @@ import pytest
 from bus_kv.core.machine import Publish
 from bus_kv.knobs import MILLISECOND_NS as MS
 from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol.amnesia import Amnesia
 from bus_kv.protocol.messages.base import Refused, encode
 from bus_kv.protocol.messages.failover import Activate, Open, Opened, Sealed
 from bus_kv.protocol.shard_map import Group, GroupState, NodeState
@@ -97,13 +98,14 @@ def test_open_is_sent_as_soon_as_the_old_lease_has_ended(is_primary_sealed: bool
 
 
 def test_a_primary_that_has_missed_its_activation_gets_it_again() -> None:
-    driven = Driven()
+    driven = Driven(1)
     driven.view.attempts.log_gaps.add("g1")
     driven.seal("n2")
     driven.seal("n3")
     driven.answer("n2", Opened("g1", 6, "t6"))
     driven.pass_ns(0)
     active = next_groups(driven.context.map, driven.view, str)["g1"]
+    assert active == replace(NEXT, state=GroupState.ACTIVE, last_active=None)
     for node, group in [("n2", NEXT), ("n3", active), ("n2", replace(active, epoch=7)), ("n2", active)]:
         driven.failovers.repeat_activation(node, a_map(group_of(id="g0"), group))
     assert driven.context.effects == [Publish(Subjects("x").node_inbox("n2"), encode(Activate(active)))]
@@ -159,6 +161,13 @@ def test_an_unfit_primary_steps_down_only_for_a_proven_member(fault: str, obstac
     assert next_roles(SERVED, map_of(SERVED, 3), view) == (None if obstacle else Roles((N1, N2, N3), "n2"))
 
 
+@pytest.mark.parametrize(("epoch", "roles"), [(5, None), (6, Roles((N1, N2, N3), "n2")), (7, None)])
+def test_an_attempt_is_replaced_if_it_needs_a_member_with_amnesia_in_its_epoch(epoch: int, roles: Roles | None) -> None:
+    view = healthy()
+    view.attempts.driven["g1"], view.beats["n3"].groups[0].amnesia = (6, "t6"), Amnesia((5, 10), epoch)
+    assert next_roles(NEXT, map_of(NEXT, 3), view) == roles
+
+
 def test_a_primary_with_a_slow_disk_moves_only_to_a_member_that_is_clearly_faster() -> None:
     view = healthy(faulty={"n1"}, slow={"n1"})
     assert next_roles(SERVED, map_of(SERVED, 3), view) is None
@@ -174,6 +183,7 @@ def test_the_sound_former_member_with_the_newest_log_fills_the_quorum(faults: di
     view = healthy(group, **{"down": {"n2"}, **faults})
     view.beats["n4"] = beat(4, group, seq=11)
     assert next_roles(group, map_of(group, 4), view) == Roles((N1, recalled), "n1")
+    assert next_groups(map_of(group, 4), view, str)["g1"].members == (N1, recalled)
 
 
 @pytest.mark.parametrize(
@@ -192,6 +202,7 @@ def test_a_group_that_never_served_keeps_its_live_nodes_and_takes_any_others(dow
         (SERVED, 3, {}, ""),
         (SERVED, 2, {}, "n3"),
         (SERVED, 3, {"slow": {"n2", "n3"}}, "n4 n5"),
+        (SERVED, 5, {"slow": {"n2", "n3"}, "down": {"n5"}, "down_at_ns": lambda node: node == "n5"}, "n1 n2 n3 n4"),
         (NEXT, 2, {}, "n3"),
         (replace(NEXT, members=(N2, N4)), 5, {"down": {"n1"}}, "n4"),
         (group_of(2), 2, {"down": {"n3"}}, "n1 n2"),

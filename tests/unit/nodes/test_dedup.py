@@ -222,3 +222,33 @@ def test_a_client_is_remembered_for_a_window_after_its_last_write(batch: Batch) 
     assert window.cold(batch)
     window.forget_idle(6 + WINDOW_MS)
     assert not window.cold(batch)
+
+
+@pytest.mark.parametrize("batch", [make_batch("a", [(9, 0)]), make_column([("a", 9)])])
+def test_the_highest_number_on_disk_is_a_repeat_even_if_its_result_is_forgotten(batch: Batch) -> None:
+    window = DedupWindow(KNOBS, [("a", 9)], 0)
+    assert (window.cold(batch), window.seen(batch, on_disk_of_a([], floor=9))) == ([0], {0: None})
+    assert window.seen(batch, on_disk_of_a([], floor=8)) == {}
+
+
+def test_a_client_that_has_left_memory_needs_the_disk_until_its_highest_number_is_known(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    window = DedupWindow(Knobs(dedup_clients_max=0), [("a", 1), ("b", 1)], 0)
+    monkeypatch.setattr(dedup, "LISTED_CLIENTS_MAX", 1)
+    window.forget_idle(0)
+    assert window.cold(make_column([("a", 2), ("b", 2)])) == [0]
+    log(window, make_batch("a", [(2, 0)]), bytes([CREATED]), 1, time_ms=0)
+    batch = make_batch("a", [(3, 0)])
+    assert (window.cold(batch), window.unlisted(batch)) == ([0], ["a"])
+    assert window.seen(batch, DiskRuns([("a", -1, 1, [])], 0)) == {}
+    assert (window.cold(batch), window.unlisted(batch)) == ([], [])
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_returned_values_count_towards_the_limit_of_memory(monkeypatch: pytest.MonkeyPatch, excess: int) -> None:
+    monkeypatch.setattr(dedup, "WINDOW_BYTES_MAX", dedup.RESULT_BYTES + dedup.NUMBER_BYTES + dedup.SINGLE_BYTES + 9)
+    window, batch = DedupWindow(KNOBS, (), 0), make_column([("a", 1)])
+    window.add(batch.clients, Run([1], (), bytes([CREATED]), digests(batch), 1, 1, 0, {0: b"1" * (9 + excess)}))
+    window.evict_flushed(1)
+    assert len(window.cold(batch)) == excess

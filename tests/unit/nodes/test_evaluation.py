@@ -17,7 +17,7 @@ from bus_kv.protocol.ranges import Ranges
 from nodes.kv.dedup import DedupWindow, run_of
 from nodes.kv.limits import WriteLimits
 from nodes.kv.locks import Locks
-from nodes.kv.write import Evaluator, logged_writes, rewritten
+from nodes.kv.write import Evaluator, evaluate_plain_puts, evaluate_refreshes, logged_writes, rewritten
 from tests.support.maps import PREFIX
 
 EPOCH, SIZES = 3, Sizes(1 << 16)
@@ -120,6 +120,22 @@ def test_each_operation_sees_the_earlier_ones_of_its_batch() -> None:
     assert (reply.values, reply.expires_at) == ([None, None, b"1", b"3", b"3", None, None], {2: 1070, 4: 1070})
 
 
+def test_puts_and_refreshes_in_bulk_have_the_same_results_as_one_by_one() -> None:
+    primary, puts = Primary(a=b"1"), request(1, *[op("put", key, b"22", 5) for key in "abcb"])
+    bulk = evaluate_plain_puts(puts, [*map(primary.records.get, puts.keys)], EPOCH, primary.seq, primary.time_ms)
+    reply = primary.do(puts)
+    assert (bulk.outcomes, bulk.reply.versions(), bulk.writes) == (reply.outcomes, reply.versions(), primary.records)
+    refresh = request(2, op("refresh", ttl_ms=9, at=reply.version(0)))
+    refreshed = evaluate_refreshes(refresh, [*map(primary.records.get, refresh.keys)])
+    assert refreshed is not None
+    assert (refreshed.reply, refreshed.data_bytes, refreshed.writes) == (primary.do(refresh), 0, {})
+
+
+def test_gets_leave_room_in_the_reply_for_the_errors_of_all_other_operations() -> None:
+    reply = Primary(a=b"1" * 20_000).do(request(1, op("get"), op("get"), *[op("delete", at=None)] * 100))
+    assert results(reply)[:2] == [b.FOUND, b.UNANSWERED]
+
+
 def test_only_a_purge_makes_a_version_of_an_absent_key() -> None:
     reply = Primary().do(request(1, op("delete"), op("touch", ttl_ms=5), op("purge")))
     assert (results(reply), reply.versions()) == ([b.ABSENT, b.ABSENT, b.PURGED_ABSENT], [None, None, (3, 1)])
@@ -145,12 +161,13 @@ def test_commands_whose_results_do_not_fit_the_entry_are_not_applied(command: Ba
     primary, commands = Primary(a=b"1" * 25_000), [command] * 4
     whole = request(1, *commands, atomic=True)
     assert error(primary.do(whole), 2) == (FAILED, False, "the values are too large for one atomic batch")
-    assert results(primary.do(whole)) == [FAILED] * 4
     reply = primary.do(request(2, *commands))
     assert results(reply) == [b.REPLACED] * 2 + ["OVERLOADED"] * 2
     assert error(reply, 3) == ("OVERLOADED", True, "earlier operations fill the log entry; send it again")
     independent = replace(request(3, *commands), numbers=[3, 4, 5, 6], indexes=())
     assert results(primary.do(independent)) == [b.REPLACED] * 2 + [b.UNANSWERED] * 2
+    primary.do(request(7, op("put", "a", b"1")))
+    assert results(primary.do(whole)) == [FAILED] * 4, "the refusal stands although the values would fit now"
 
 
 def test_the_results_of_repeated_commands_fill_the_reply_too() -> None:
@@ -260,9 +277,10 @@ def test_each_resolve_ends_one_intent_whatever_the_limits_are_by_then(commit: bo
     assert not any(primary.locks.end.is_locked(PREFIX + key) for key in (b"a", b"b", b"c"))
 
 
-def test_a_lock_delays_only_the_operations_on_its_key() -> None:
+@pytest.mark.parametrize("attempt", "abcdefgh")
+def test_a_lock_of_any_rank_delays_only_the_operations_on_its_key(attempt: str) -> None:
     primary, puts = Primary(), [op("put", "a", b"1"), op("put", "b", b"1")]
-    primary.do(prepare(1, op("get")))
+    primary.do(prepare(1, op("get"), attempt=attempt))
     assert primary.locks.refusal(request(2, *puts)) is None
     reply = primary.do(request(2, *puts))
     assert (results(reply), reply.failures[0]["retry"]) == (["CONFLICT", b.CREATED], True)
@@ -294,8 +312,11 @@ def test_a_commit_waits_or_aborts_like_a_prepare_of_its_attempt(held: Batch) -> 
         batches = prepare(2, op("delete"), attempt=own), txn(9, step(t.COMMITTED, own), op("delete"))
         first, second = [refusal.to_body() for refusal in map(primary.locks.refusal, batches) if refusal]
         assert first == second
-        waits.add(first["retry"])
-    assert waits == {False, True}
+        waits.add((first["retry"], first["message"]))
+    assert waits == {
+        (False, "another transaction holds one of the keys; begin it again"),
+        (True, "a transaction holds the key; send it again"),
+    }
 
 
 def test_a_closed_range_takes_no_new_intent_or_commit() -> None:
@@ -306,6 +327,39 @@ def test_a_closed_range_takes_no_new_intent_or_commit() -> None:
         assert isinstance(primary.locks.refusal(batch), WrongShard)
     for batch in (commit, request(1, step(t.RESOLVE)), request(1, op("delete"))):
         assert primary.locks.refusal(batch) is None
+
+
+def test_an_intent_keeps_its_age_when_another_one_of_its_attempt_is_resolved() -> None:
+    primary = Primary()
+    for batch in (prepare(1, op("delete")), prepare(2, op("delete", "z")), request(3, step(t.RESOLVE))):
+        primary.do(batch)
+    assert primary.locks.complete_ns(op("get", "z")) == 1
+
+
+@pytest.mark.parametrize(
+    ("first", "last"), [(prepare(1, op("delete")), t.RESOLVE), (txn(9, step(t.COMMITTED)), t.FORGET)]
+)
+def test_a_transaction_counts_from_its_first_entry_until_its_last_one_commits(first: Batch, last: str) -> None:
+    locks = Locks(b"")
+    for batch in (first, step(last)):
+        logged = LoggedBatch(batch, bytes([b.MISSING]) * len(batch), b"", 1, 1, 0)
+        locks.end.follow(logged)
+        assert locks
+        locks.commit(logged, 0)
+        assert bool(locks) == bool(locks.encoded) == bool(locks.end) == (batch is first)
+    assert vars(locks.committed) == vars(Locks(b"").committed), "nothing is left in memory"
+
+
+def test_transactions_that_share_a_batch_succeed_fail_and_wait_each_by_itself() -> None:
+    primary, touch = Primary(a=b"1", b=b"1" * 35_000, c=b"1" * 27_000), op("touch", "b", ttl_ms=5)
+    primary.do(prepare(1, op("get", "c")))
+    primary.limits = OVER_QUOTA
+    writes = [op("touch", "c", ttl_ms=5), op("incr", "a", b"1"), op("incr", "a", b"100"), touch, touch, op("delete")]
+    parts = [txn(number, write) for number, write in enumerate(writes, 2)]
+    batch = replace(joined(*parts), client="c", numbers=[n for part in parts for n in part.numbers], indexes=[0, 1] * 6)
+    assert results(primary.do(batch))[1::2] == [b.UNANSWERED, b.REPLACED, QUOTA, b.REPLACED, b.UNANSWERED, b.UNANSWERED]
+    assert [results(primary.do(part))[1] for part in parts[1:4]] == [b.REPLACED, QUOTA, b.REPLACED]
+    assert primary.values["a"] == b"2"
 
 
 def test_a_lost_range_frees_its_keys_and_keeps_the_age_of_other_intents() -> None:
@@ -323,7 +377,8 @@ def test_a_decision_outlasts_a_restart_and_the_dedup_window_until_it_is_forgotte
     reply = primary.do(txn(9, op("abort"), fingerprint=None))
     assert (results(reply), reply.values) == ([b.MISSING, UNKNOWN], [b"x", None])
     assert error(reply, 1) == (UNKNOWN, False, "the transaction was committed; the original result is no longer stored")
-    primary.do(request(10, step(t.FORGET)))
+    for number in (10, 11):
+        primary.do(request(number, step(t.FORGET)))
     assert (bool(primary.locks), primary.locks.encoded) == (False, b"")
 
 
@@ -391,3 +446,13 @@ def test_a_repeated_delete_prefix_reports_the_keys_that_it_deleted_the_first_tim
     again = primary.do(request(1, op("erase")))
     assert (again.outcomes, again.versions()) == (first.outcomes, [None, (3, 11), None])
     assert results(primary.do(request(1, op("erase", "another prefix")))) == [MALFORMED]
+
+
+def test_a_copy_of_a_request_in_the_same_batch_is_a_repeat() -> None:
+    batch = replace(joined(*[op("incr", "a", b"1")] * 3), atomic=False, clients=["c", "d", "c"], numbers=[1, 1, 1])
+    primary = Primary()
+    primary.full_node = "n2"
+    assert results(primary.do(batch)) == ["OVERLOADED"] * 3
+    primary.full_node = ""
+    reply = primary.do(batch)
+    assert (reply.values, reply.versions()) == ([b"1", b"2", b"1"], [(3, 1), (3, 2), (3, 1)])

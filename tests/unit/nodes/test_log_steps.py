@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from bus_kv.core.disk import EntryRow, Failed, LogPage, Truncation, Watermark
+from bus_kv.core.disk import EntryRow, Failed, LogPage, ReplicaRow, Truncation, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import ConsistencyNotMet, MalformedRequest, NotPrimary, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS as MS
@@ -15,7 +15,7 @@ from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.messages import replication as m
 from bus_kv.protocol.messages.base import Refused
-from bus_kv.protocol.shard_map import Group, Member
+from bus_kv.protocol.shard_map import Group, Member, group_to_document
 from nodes.replication import follower
 from nodes.replication.local_log import Environment, Status
 from nodes.replication.log import ANNOUNCE_NS, ANNOUNCE_WRITE_NS, ReplicatedLog
@@ -221,6 +221,33 @@ def test_a_primary_answers_no_read_before_its_epoch_is_active() -> None:
     assert ([*map(type, node.replies)], node.log.next_deadline_ns(), node.log.lags()) == ([NotPrimary], NEVER_NS, {})
 
 
+def test_an_opening_is_repeated_until_it_has_a_quorum() -> None:
+    node = Node("n1")
+    assert not node.log.opening_has_quorum
+    node.log.open(a_group(epoch=2, members=members_of("n1 n2")), 0)
+    assert not node.log.opening_has_quorum
+    assert (len(node.turn()), node.wait(), len(node.turn()), node.log.opening_has_quorum) == (1, 100, 1, False)
+    node.ack("n2")
+    assert node.log.opening_has_quorum
+
+
+def test_a_caller_can_wait_for_the_commit_of_earlier_writes(primary: Node) -> None:
+    primary.write()
+    primary.log.when_committed(NEVER_NS, primary.replies.append)
+    primary.turn()
+    assert primary.replies == []
+    primary.ack("n2")
+    assert primary.replies == [None]
+
+
+def test_a_member_that_has_answered_lately_is_not_named_as_silent() -> None:
+    node = Node("n1")
+    node.log.open(a_group(epoch=2, members=members_of("n1 n2 n3 n4")), 0)
+    node.ack("n2")
+    assert node.log.progress is not None
+    assert node.log.progress.silent_members(NOW + SECOND_NS) == ["n3", "n4"]
+
+
 def test_a_single_member_reads_without_a_round_but_only_what_is_committed() -> None:
     group = a_group(epoch=2, members=members_of("n1"), factor=1)
     node = Node("n1", group)
@@ -382,13 +409,15 @@ def test_a_follower_with_amnesia_applies_entries_but_acknowledges_none() -> None
 
 
 def test_a_follower_is_fresh_once_its_own_clock_is_echoed_and_it_has_the_commit() -> None:
-    node = Node()
+    node = Node(group=replace(GROUP, learners=()))
     node.receive()
     node.fsync()
     node.receive(seen={"n2": (NOW - 1, NOW)})
     node.receive(entry(1), seen={"n2": (NOW, NOW - 5)}, commit=1, round=1, fully_replicated=1)
     assert (node.log.fresh_ns, node.log.has_followed) == (0, False)
-    node.fsync()
+    node.log.take_rows()
+    assert node.log.on_durable(), "reads at ONE can be served now"
+    assert not node.log.follower.acknowledge()
     assert (node.log.fresh_ns, node.log.has_followed, node.log.fully_replicated_seq) == (NOW - 5, True, 1)
 
 
@@ -448,6 +477,17 @@ def test_a_primary_that_the_message_does_not_list_is_still_sent_a_valid_fetch() 
     assert node.requests[0][1] == m.Fetch("g1", 2, "t2", "", (0, 0))
 
 
+@pytest.mark.parametrize("base_seq", [0, 7])
+def test_a_restart_keeps_the_promise_and_allows_for_the_holes_of_a_snapshot(base_seq: int) -> None:
+    node, row = Node(), ReplicaRow("g1", 2, "t2", 1, group_to_document(GROUP), base_seq)
+    node.log.restore(row)
+    assert (node.log.take_rows(), node.log.is_whole) == (([], None), not base_seq)
+    node.receive(previous=(2, 9))
+    assert (node.log.whole_seq, node.log.needs_snapshot) == ((9, True) if base_seq else (0, False))
+    node.log.promise(2, "t2")
+    assert node.log.take_rows() == ([], row)
+
+
 def test_a_damaged_log_is_not_replayed() -> None:
     with pytest.raises(ValueError, match="the log of group g1 has a gap before 2"):
         Node().log.replay(EntryRow("g1", 2, 2, entry(2)))
@@ -458,8 +498,9 @@ def test_a_damaged_log_is_not_replayed() -> None:
 def test_a_follower_whose_disk_is_behind_takes_no_more_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower, "TAIL_BYTES_MAX", len(entry(1)))
     node = Node()
-    for seq in (1, 2, 3):
-        node.receive(entry(seq))
+    node.receive(entry(1))
+    assert node.log.follower.on_fetched((2, 1), [entry(2)]) == (2, 2)
+    node.receive(entry(3))
     assert node.log.follower.on_fetched((2, 2), [entry(3)]) is None
     assert len(node.fsync()) == 2
     node.receive(entry(3))
@@ -499,6 +540,15 @@ def test_a_search_for_the_shared_position_goes_on_although_replies_are_slow() ->
     assert node.fetches == [(2, 3)]
     node.answer(m.Entries([entry(4)], (2, 4)))
     assert (node.log.last, node.log.needs_snapshot, node.fetches) == ((2, 4), False, [])
+
+
+def test_a_fetch_continues_after_the_part_that_is_known_to_match() -> None:
+    node = Node()
+    node.receive(entry(1, 1), entry(2, 1), epoch=1)
+    node.receive(previous=(2, 4))
+    node.answer(m.Elsewhere((0, 0)))
+    node.answer(m.Entries([entry(1, 1)], (2, 4)))
+    assert node.fetches == [(1, 1)]
 
 
 def test_a_new_primary_fetches_up_to_its_goal_and_no_further() -> None:

@@ -45,6 +45,13 @@ def test_a_primary_trusts_nine_tenths_of_the_grants_of_a_quorum() -> None:
     assert [*map(lease.covers_read, (NOW + 90 * MS - 1, NOW + 90 * MS))] == [True, False]
 
 
+def test_four_members_need_two_grants() -> None:
+    lease = a_lease("n1 n2 n3 n4")
+    for node, is_covered in [("n2", False), ("n3", True)]:
+        lease.on_grant(node, NOW, 100)
+        assert lease.covers_read(NOW) == is_covered
+
+
 @pytest.mark.parametrize("is_turned_off", [False, True])
 def test_a_lease_that_has_ended_takes_no_late_grant_and_is_not_renewed(is_turned_off: bool) -> None:
     lease = a_lease(round_trip_ms=1)

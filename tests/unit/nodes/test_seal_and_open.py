@@ -100,3 +100,11 @@ def test_a_node_with_amnesia_opens_only_an_epoch_that_it_cannot_have_opened_befo
     node.amnesia_guard.epoch = 6
     assert ask(node, opening()) == [Refused(SUPERSEDED, promised=(6, ""))]
     assert ask(node, opening(epoch=7, nonce="t7")) == [Opened("g1", 7, "t7")]
+
+
+def test_a_new_group_opens_with_an_empty_log_at_the_time_of_the_coordinator(node: NodeMachine) -> None:
+    node.now_ns += 1
+    node.map = map_of(replace(ACTIVE, id="g2"))
+    request = Open(replace(NEXT, id="g2", last_active=None), (0, 0), ("n1", "i1"), (9000, True))
+    assert ask(node, request) == [Opened("g2", 6, "t6")]
+    assert (node.replicas["g2"].log.is_active, node.replicas["g2"].log.time_ms) == (True, 9000)
