@@ -16,6 +16,7 @@ from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
 from bus_kv.core.disk import NEVER_MS, Trim
 from bus_kv.protocol import batch as b
+from nodes.disk import NodeDisk
 from nodes.groups.failover import Failover
 from nodes.kv import expiry, store
 from nodes.kv.dedup import DedupWindow, FirstResult, Runs
@@ -23,7 +24,6 @@ from nodes.kv.flush import Flusher
 from nodes.kv.store import Store
 from nodes.kv.table import Table, is_expired
 from nodes.kv.write import Evaluator
-from nodes.node import NodeMachine
 from nodes.replica import Replicas
 from nodes.replication.local_log import Status
 from nodes.replication.log import Progress, ReplicatedLog
@@ -192,7 +192,7 @@ def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None
 
 def seal_reported_before_it_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     """A promise is reported before it is durable."""
-    monkeypatch.setattr(NodeMachine, "when_durable", lambda self, then: then())
+    monkeypatch.setattr(NodeDisk, "when_durable", lambda self, then: then())
 
 
 def expiry_too_early(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.client.session import Session
+from bus_kv.core.effects import Effects
 from bus_kv.errors import BusKVError, Conflict, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.shard_map import ShardState
@@ -192,11 +193,11 @@ class Restore:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_clients_see_the_old_keyspace_and_then_the_new_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    def drop(node: NodeMachine, kind: str, error: BusKVError) -> None:
+    def drop(_: Effects, kind: str, error: BusKVError) -> None:
         # A node that has missed the skipped epochs refuses messages until it has read the map.
-        assert "far beyond" in error.message, (node.config.id, kind, error)
+        assert "far beyond" in error.message, (kind, error)
 
-    monkeypatch.setattr(NodeMachine, "drop", drop)
+    monkeypatch.setattr(Effects, "drop", drop)
     Restore(seed).run()
 
 
