@@ -37,7 +37,7 @@ def test_the_refusal_of_a_memory_only_batch_counts_as_no_failure() -> None:
     node, refusal = submit(move, [6, 5], is_memory_only=True)
     assert isinstance(refusal, ShardUnavailable)
     assert refusal.detail["cold"] == [1]
-    assert {outcome for _, _, outcome in node.operations} == {OK}
+    assert {outcome for _, _, outcome in node.requests.durations} == {OK}
     assert submit(move, [5, 5])[1].versions() == first.versions()
 
 
