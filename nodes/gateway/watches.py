@@ -61,7 +61,7 @@ PAGE_BYTES = 6 * KEY_BYTES_MAX
 """A small message allows one such page per this many bytes. A `Read` has the bound of each subrange twice."""
 
 
-class _Source(NamedTuple):
+class _PollSource(NamedTuple):
     """The subranges of one group. Those of a moving shard are a separate source, which `recipient` may have by now."""
 
     group: str
@@ -82,7 +82,7 @@ class _Poll:
     """`given`, advanced over the positions that have no changes of the watched keys."""
     until_ns: int
     clients: list[ReplyTo] = field(default_factory=list)
-    sources: list[_Source] = field(default_factory=list)
+    sources: list[_PollSource] = field(default_factory=list)
     """The sources that this pass has yet to read."""
     unchanged: list[tuple[str, str, list[Subrange]]] = field(default_factory=list)
     """(group, member, subranges) of the sources that had no changes."""
@@ -417,7 +417,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
     return cursor
 
 
-def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Cursor, list[_Source]]:
+def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Cursor, list[_PollSource]]:
     """Divide the cursor among the groups. Ranges without a shard move to BEGINNING. Raises BusKVError."""
     keyspace = map.keyspaces.get(request.keyspace)
     if keyspace is None or keyspace.is_deleted:
@@ -448,7 +448,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     cursor = cursor.replaced(gaps) if gaps else cursor
     if is_deleted:
         raise _too_old(RECREATED, cursor)
-    return cursor, [_Source(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
+    return cursor, [_PollSource(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
 
 
 def _is_answer_to(read: Read, subranges: list[Subrange]) -> bool:
