@@ -12,6 +12,7 @@ and tools/backup/ writes backups.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from bus_kv import errors
@@ -103,49 +104,35 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
-    _WHERE = {
-        "BlockingCluster": "bus_kv.local.cluster",
-        "BlockingElection": "bus_kv.client.blocking_locks",
-        "BlockingHandle": "bus_kv.blocking",
-        "BlockingHandleTransaction": "bus_kv.blocking",
-        "BlockingLock": "bus_kv.client.blocking_locks",
-        "BlockingMirror": "bus_kv.blocking",
-        "BlockingSession": "bus_kv.client.blocking_locks",
-        "BlockingTransaction": "bus_kv.blocking",
-        "BlockingWatch": "bus_kv.blocking",
-        "Change": "bus_kv.client.watch",
-        "Client": "bus_kv.client.client",
-        "ClusterStats": "bus_kv.protocol.status",
-        "ConnectOptions": "bus_kv.runtime.connection",
-        "Count": "bus_kv.client.results",
-        "DistributedKVDB": "bus_kv.blocking",
-        "Election": "bus_kv.client.locks",
-        "Entry": "bus_kv.client.results",
-        "HandleTransaction": "bus_kv.client.handles",
-        "Health": "bus_kv.protocol.status",
-        "KeySession": "bus_kv.client.locks",
-        "KeyspaceHandle": "bus_kv.client.client",
-        "Leader": "bus_kv.client.locks",
-        "LocalCluster": "bus_kv.local.cluster",
-        "Lock": "bus_kv.client.locks",
-        "Mirror": "bus_kv.client.mirror",
-        "PastVersion": "bus_kv.client.results",
-        "PublicMap": "bus_kv.protocol.public_map",
-        "ReadState": "bus_kv.client.results",
-        "Receipt": "bus_kv.client.results",
-        "Rows": "bus_kv.client.results",
-        "Transaction": "bus_kv.client.transactions",
-        "Version": "bus_kv.protocol.batch",
-        "Watch": "bus_kv.client.watch",
-        "connect": "bus_kv.client.client",
+    _LAZY_NAMES = {
+        "blocking": [
+            "BlockingHandle",
+            "BlockingHandleTransaction",
+            "BlockingMirror",
+            "BlockingTransaction",
+            "BlockingWatch",
+            "DistributedKVDB",
+        ],
+        "client.blocking_locks": ["BlockingElection", "BlockingLock", "BlockingSession"],
+        "client.client": ["Client", "KeyspaceHandle", "connect"],
+        "client.handles": ["HandleTransaction"],
+        "client.locks": ["Election", "KeySession", "Leader", "Lock"],
+        "client.mirror": ["Mirror"],
+        "client.results": ["Count", "Entry", "PastVersion", "ReadState", "Receipt", "Rows"],
+        "client.transactions": ["Transaction"],
+        "client.watch": ["Change", "Watch"],
+        "local.cluster": ["BlockingCluster", "LocalCluster"],
+        "protocol.batch": ["Version"],
+        "protocol.public_map": ["PublicMap"],
+        "protocol.status": ["ClusterStats", "Health"],
+        "runtime.connection": ["ConnectOptions"],
     }
 
     def __getattr__(name: str) -> object:
         """Import a public name on first use, so that importing the protocol alone stays cheap."""
-        if name in _WHERE:
-            from importlib import import_module
-
-            return getattr(import_module(_WHERE[name]), name)
+        for module, names in _LAZY_NAMES.items():
+            if name in names:
+                return getattr(import_module(f"bus_kv.{module}"), name)
         raise AttributeError(f"module 'bus_kv' has no attribute {name!r}")
 
     def __dir__() -> list[str]:

@@ -8,8 +8,8 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, ItemsView, Iterator, Mapping, ValuesView
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from inspect import isawaitable
-from queue import SimpleQueue
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from bus_kv.client import admin as administration
@@ -25,7 +25,7 @@ from bus_kv.errors import ClientClosed, NodeUnknown, OutcomeUnknown, Preconditio
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
-from bus_kv.runtime.background import Background, Blocking, Call, blocking, in_waiting_thread, typed_blocking
+from bus_kv.runtime.background import Background, Blocking, blocking, typed_blocking
 from bus_kv.runtime.forks import after_fork, notice_fork
 
 P = ParamSpec("P")
@@ -229,10 +229,8 @@ class DistributedKVDB:
         self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default", timeout_s: float | None = None
     ) -> T:
         """Run `work(tx)` in a transaction, in the calling thread. Retries and errors are as in `Client.run`."""
-        background, calls = self._live, SimpleQueue[Call | None]()
-        work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingTransaction(tx, background)), calls)
-        options = {"keyspace": keyspace, "timeout_s": timeout_s}
-        returned: T = background.run(lambda: self._invoke(Client.run, work_in_this_thread, **options), calls)
+        background, run = self._live, partial(self._invoke, Client.run, keyspace=keyspace, timeout_s=timeout_s)
+        returned: T = background.run_with_callback(run, lambda tx: work(BlockingTransaction(tx, background)))
         return returned
 
     # ---- locks, elections and sessions ----
@@ -273,7 +271,7 @@ class DistributedKVDB:
     def split_shard(self, shard_id: str, split_key: Text | None = None) -> str:
         """Split a shard at `split_key`, by default in the middle. Return the id of the new, upper shard."""
         fields = {"shard": shard_id} | ({} if split_key is None else {"at": split_key})
-        return str(self._live.run(lambda: self._db.admin("split", fields))["new"]["id"])
+        return str(self.admin("split", fields)["new"]["id"])
 
     def merge_shards(self, shard_id: str, right_id: str) -> None:
         """Merge the shard `right_id` into its left neighbour `shard_id`. They may be in different groups."""
@@ -296,18 +294,15 @@ class DistributedKVDB:
 
     def get_shard_for_key(self, key: Text) -> str:
         """Return the id of the shard that owns a key. Raises NoShard."""
-        return self._live.run(lambda: self._shard_of(key))
-
-    async def _shard_of(self, key: Text) -> str:
-        await self._ensure_shard()
-        return shard_of(as_key(key), "default", from_public(await self._db.map())).id
+        self._live.run(self._ensure_shard)
+        return shard_of(as_key(key), "default", from_public(self.map())).id
 
     def promote_replica_to_primary(self, shard_id: str, node_id: str | None = None) -> None:
         """Make a member the primary of a shard's group. The default is the member with the newest data."""
         if node_id is None:
-            self._live.run(lambda: self._db.admin("failover", {"shard": shard_id}))
+            self.admin("failover", {"shard": shard_id})
         else:
-            self._live.run(lambda: self._db.admin("transfer", {"shard": shard_id, "to": node_id}))
+            self.admin("transfer", {"shard": shard_id, "to": node_id})
 
     def set_replication_factor(self, count: int) -> None:
         """Set the number of replicas per shard. It is capped by the number of nodes."""
@@ -315,7 +310,7 @@ class DistributedKVDB:
 
     def set_consistency_level(self, level: str) -> None:
         """Set the default consistency level: "one", "quorum" or "all"."""
-        self._live.run(lambda: self._db.admin("config", {"consistency": level}))
+        self.admin("config", {"consistency": level})
 
     def _change(self, change: Callable[..., Awaitable[object]], *arguments: Any) -> None:
         async def with_timeout() -> None:
@@ -349,14 +344,11 @@ class DistributedKVDB:
 
     def detect_node_failure(self, node_id: str) -> bool:
         """Probe a node and return True if it does not reply. Raises NodeUnknown."""
-        return self._live.run(lambda: self._is_silent(node_id))
-
-    async def _is_silent(self, node: str) -> bool:
-        known = [n.id for n in (await self._db.map()).nodes]
-        if node not in known:
-            raise NodeUnknown(f"there is no node {node!r}; there are {', '.join(known)}")
+        known = [node.id for node in self.map().nodes]
+        if node_id not in known:
+            raise NodeUnknown(f"there is no node {node_id!r}; there are {', '.join(known)}")
         try:
-            await self._db.call("health", {}, node=node)
+            self.call("health", {}, node=node_id)
         except ShardUnavailable:
             return True
         return False
@@ -466,9 +458,8 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     def update(
         self, key: Text, function: Callable[[V | None], W], *, ttl_ms: int | None = None, timeout_s: float | None = None
     ) -> V:
-        calls = SimpleQueue[Call | None]()
-        arguments = (KeyspaceHandle.update, key, in_waiting_thread(function, calls))
-        value: V = self._background.run(lambda: self._invoke(*arguments, ttl_ms=ttl_ms, timeout_s=timeout_s), calls)
+        update = partial(self._invoke, KeyspaceHandle.update, key, ttl_ms=ttl_ms, timeout_s=timeout_s)
+        value: V = self._background.run_with_callback(update, function)
         return value
 
     def mirror(self, prefix: Text | None = None, *, sync_interval_s: float = 5.0) -> BlockingMirror[V]:
@@ -488,11 +479,8 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
         return BlockingHandleTransaction(self._call(KeyspaceHandle.transaction, timeout_s=timeout_s), self._background)
 
     def run(self, work: Callable[[BlockingHandleTransaction[V, W]], T], *, timeout_s: float | None = None) -> T:
-        background, calls = self._background, SimpleQueue[Call | None]()
-        work_in_this_thread = in_waiting_thread(lambda tx: work(BlockingHandleTransaction(tx, background)), calls)
-        returned: T = background.run(
-            lambda: self._invoke(KeyspaceHandle.run, work_in_this_thread, timeout_s=timeout_s), calls
-        )
+        background, run = self._background, partial(self._invoke, KeyspaceHandle.run, timeout_s=timeout_s)
+        returned: T = background.run_with_callback(run, lambda tx: work(BlockingHandleTransaction(tx, background)))
         return returned
 
     def within(self, tx: BlockingTransaction | BlockingHandleTransaction[Any, Any]) -> BlockingHandleTransaction[V, W]:

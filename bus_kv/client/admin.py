@@ -175,10 +175,7 @@ class Administration:
         """
         check_scope(keyspace, None)
         fields = {"shard": shard, "keyspace": keyspace, "start": as_bytes(start, "start")}
-        if end is not None:
-            fields["end"] = as_bytes(end, "end")
-        if group is not None:
-            fields["group"] = group
+        fields |= _given(end=None if end is None else as_bytes(end, "end"), group=group)
         return shaped(await self.admin("create_shard", fields), ServedGroup)
 
     async def delete_shard(self, shard: str, *, force: bool = False) -> DeletedShard:

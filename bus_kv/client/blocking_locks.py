@@ -86,12 +86,8 @@ class BlockingElection(Blocking[Election]):
     def observe(self) -> Iterator[Leader | None]:
         """Yield the leader, and then each later one. None means that nobody leads. It waits out any outage."""
         leaders = self._target.observe()
-
-        async def take() -> Leader | None:
-            return await anext(leaders)
-
         while True:
-            yield self._background.run(take)
+            yield self._background.run(leaders.__anext__)
 
 
 class BlockingSession(BlockingEphemeralKeys[KeySession[Stored]]):

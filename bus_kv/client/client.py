@@ -494,9 +494,7 @@ class Client(ClientBase):
                     in_flight.popleft()
         except asyncio.CancelledError:
             for chunk in in_flight if kind != b.GET else ():
-                for i, outcome in enumerate(chunk.outcomes):
-                    if outcome is None:
-                        self._session.cancel_write(chunk.handles[i], keyspace, chunk.keys[i])
+                self._cancel_writes(chunk, keyspace)
             raise
         for outcome in outcomes:
             is_refused = versions and type(outcome) is PreconditionFailed and "format" not in outcome.detail
@@ -728,10 +726,13 @@ class Client(ClientBase):
         try:
             return await chunk.future
         except asyncio.CancelledError:
-            for handle, key, outcome in zip(chunk.handles, chunk.keys, chunk.outcomes, strict=True):
-                if outcome is None:
-                    self._session.cancel_write(handle, keyspace, key)
+            self._cancel_writes(chunk, keyspace)
             raise
+
+    def _cancel_writes(self, chunk: BulkCall, keyspace: str) -> None:
+        for handle, key, outcome in zip(chunk.handles, chunk.keys, chunk.outcomes, strict=True):
+            if outcome is None:
+                self._session.cancel_write(handle, keyspace, key)
 
 
 class KeyspaceHandle(HandleBase[V, W]):

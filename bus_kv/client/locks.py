@@ -291,7 +291,10 @@ class Lock(EphemeralKeys):
     def __init__(
         self, db: KeyClient, name: str, ttl_ms: int, timeout_s: float | None, keyspace: str, value: Text = b""
     ) -> None:
-        super().__init__(db, keyspace, ttl_ms, f"the lock {_checked_name(name)!r}")
+        check_kind("name", name, str)
+        if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+            raise MalformedRequest(f"the name of a lock must have 1 to {NAME_BYTES_MAX} bytes")
+        super().__init__(db, keyspace, ttl_ms, f"the lock {name!r}")
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError("timeout_s must be a number of seconds, or None")
         self._timeout_ns = NEVER_NS if timeout_s is None else int(min(timeout_s * SECOND_NS, NEVER_NS))
@@ -502,13 +505,6 @@ class KeySession(EphemeralKeys, Generic[Stored]):
         self._refresher.end("it was closed")
         async with self._changing:
             await self._refresher.delete([*self._refresher.versions])
-
-
-def _checked_name(name: str) -> str:
-    check_kind("name", name, str)
-    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-        raise MalformedRequest(f"the name of a lock must have 1 to {NAME_BYTES_MAX} bytes")
-    return name
 
 
 def _leader(stored: bytes | None) -> Leader | None:

@@ -162,6 +162,31 @@ class Background(Generic[T]):
             raise errors.pop()
         return results[0]
 
+    def run_with_callback(self, work: Callable[[Any], Awaitable[Result]], function: Callable[[Any], object]) -> Result:
+        """Like `run`, but pass `work` an async version of `function`, which runs in the calling thread."""
+        calls = SimpleQueue[Call | None]()
+
+        async def call_there(argument: object) -> object:
+            loop = asyncio.get_running_loop()
+            result: asyncio.Future[object] = loop.create_future()
+
+            def report(setter: Callable[[Any], None], outcome: object) -> None:
+                with suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(lambda: None if result.done() else setter(outcome))
+
+            def call() -> None:
+                try:
+                    report(result.set_result, function(argument))
+                except StopIteration:  # a future refuses it, so it passes like Ctrl-C
+                    raise
+                except Exception as error:
+                    report(result.set_exception, error)
+
+            calls.put(call)
+            return await result
+
+        return self.run(lambda: work(call_there), calls)
+
     def _cancel(self, tasks: list[asyncio.Task[Result]]) -> None:
         with suppress(ClientClosed):
             if not self._is_closed:
@@ -218,33 +243,6 @@ class Background(Generic[T]):
 
 async def _awaited(work: Callable[[], Awaitable[Result]]) -> Result:
     return await work()
-
-
-def in_waiting_thread(
-    function: Callable[..., Result], calls: SimpleQueue[Call | None]
-) -> Callable[[object], Coroutine[Any, Any, Result]]:
-    """Return an async version of a function. It runs in the thread that has passed `calls` to `Background.run`."""
-
-    async def call_there(argument: object) -> Result:
-        loop = asyncio.get_running_loop()
-        result: asyncio.Future[Result] = loop.create_future()
-
-        def report(setter: Callable[[Any], None], outcome: object) -> None:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(lambda: None if result.done() else setter(outcome))
-
-        def call() -> None:
-            try:
-                report(result.set_result, function(argument))
-            except StopIteration:  # a future refuses it, so it passes like Ctrl-C
-                raise
-            except Exception as error:
-                report(result.set_exception, error)
-
-        calls.put(call)
-        return await result
-
-    return call_there
 
 
 class Blocking(Generic[Target]):
