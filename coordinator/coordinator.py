@@ -369,8 +369,7 @@ class CoordinatorMachine:
         self._is_dirty = True
         interval_ns = self._detector.interval_ns
         context.timers.start("maintenance", now_ns + min(SECOND_NS, interval_ns), self._maintain)
-        if "ask_nodes" not in context.timers:
-            context.timers.start("ask_nodes", now_ns, self._poll_nodes)
+        context.timers.start_once("ask_nodes", now_ns, self._poll_nodes)
         waited_ns = now_ns - self._monitor.first_heartbeat_ns
         self._view.work.layout_due = waited_ns >= int(self.knobs.layout_wait_s * SECOND_NS)
         # The compare-and-set of a dead coordinator may succeed late, and is then not announced.
@@ -488,7 +487,7 @@ def _with_roles(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> S
 
 def _next_nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
     nodes = dict(old.nodes)
-    used = {m.node for g in old.groups.values() for m in (*g.members, *g.learners)}
+    used = {node for group in old.groups.values() for node in group.all_nodes}
     for id, beat in sorted(view.beats.items()):
         known = nodes.get(id)
         if known is None and id in view.down:

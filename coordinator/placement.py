@@ -6,8 +6,6 @@ lease (three). Moving either takes milliseconds and holds up no request. Safety 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from bus_kv.core.machine import Note, Stored, StoreStepDown
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.messages.heartbeat import machine_name
@@ -87,15 +85,8 @@ class Placement:
         context = self._context
         if taken.isdisjoint(context.config.machines()):
             return ""
-        return _first(
-            [
-                id
-                for id, beat in context.view.coordinators.items()
-                if beat.machines
-                and taken.isdisjoint(beat.machines)
-                and context.now_ns - self._coordinators.heard_ns(id) < HEARD_NS
-            ]
-        )
+        apart = [id for id, b in context.view.coordinators.items() if b.machines and taken.isdisjoint(b.machines)]
+        return min([id for id in apart if context.now_ns - self._coordinators.heard_ns(id) < HEARD_NS], default="")
 
 
 def machines_of_primaries(map: ShardMap, view: ClusterView) -> set[str]:
@@ -117,8 +108,4 @@ def better_server(view: ClusterView, taken: set[str]) -> str:
     servers = view.store_servers
     if servers is None or machine_name(servers.leader) not in taken or len(servers.current) + 1 < servers.replicas:
         return ""
-    return _first([name for name in servers.current if machine_name(name) not in taken])
-
-
-def _first(names: Sequence[str]) -> str:
-    return min(names, default="")
+    return min([name for name in servers.current if machine_name(name) not in taken], default="")

@@ -16,7 +16,7 @@ from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus
 from bus_kv.runtime.otlp import Source
 from bus_kv.runtime.process import ServerOptions, check_cluster_format, run_server, unless_stopped
-from bus_kv.runtime.service import Service, ServiceInfo
+from bus_kv.runtime.service import Service
 from bus_kv.subjects import Subjects, last_token
 from coordinator.admin.operations import KINDS
 from coordinator.context import CoordinatorConfig
@@ -160,13 +160,13 @@ def _readings(machine: CoordinatorMachine, driver: Driver, clock: Clock) -> Iter
 
 
 def _service(id: str, subjects: Subjects, machine: CoordinatorMachine, clock: Clock, bus: NatsBus) -> Service:
-    info = ServiceInfo(
+    return Service(
         name="bus_kv-coordinator",
         id=f"{id}-{secrets.token_hex(4)}",
-        version=bus_kv.__version__,
         description=f"bus_kv coordinator {id}: keeps the shard map",
         metadata={"coordinator": id, "root": subjects.root},
         subjects={"admin": f"{subjects.root}.admin.*"},
         started_ns=clock.now_ns(),
+        counters=lambda: {"admin": machine.endpoint},
+        bus=bus,
     )
-    return Service(info, lambda: {"admin": machine.endpoint}, bus)

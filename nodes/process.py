@@ -34,7 +34,7 @@ from bus_kv.runtime.process import (
     run_server,
     unless_stopped,
 )
-from bus_kv.runtime.service import Service, ServiceInfo
+from bus_kv.runtime.service import Service
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
 from nodes.groups.handoff import lacks_detached_range
@@ -259,16 +259,16 @@ class NodeProcess:
 
     def _service(self) -> Service:
         options, subjects = self._options, self._subjects
-        info = ServiceInfo(
+        return Service(
             name="bus_kv-node",
             id=f"{options.id}-{self._machine.config.run[1]}",
-            version=bus_kv.__version__,
             description=f"bus_kv node {options.id}: a key-value database on this bus",
             metadata=self._metadata,
             subjects={verb: subjects.verb(verb) for verb in VERBS},
             started_ns=self._clock.now_ns(),
+            counters=lambda: self._machine.requests.endpoints,
+            bus=self._bus,
         )
-        return Service(info, lambda: self._machine.requests.endpoints, self._bus)
 
     def _on_max_payload(self, limit_bytes: int) -> None:
         self._machine.set_max_payload(limit_bytes)

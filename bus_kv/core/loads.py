@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.messages.heartbeat import Heartbeat, ReplicaReport, Run
-from bus_kv.protocol.shard_map import Group, Shard, ShardMap
+from bus_kv.protocol.messages.heartbeat import Heartbeat, Run
+from bus_kv.protocol.shard_map import Shard, ShardMap
 
 MEASURED_SHARE = 0.4
 """The fraction of the window that must be measured before a rate is reported."""
@@ -58,7 +58,7 @@ class Loads:
     def on_heartbeat(self, beat: Heartbeat, map: ShardMap, now_ns: int) -> None:
         for report in beat.groups:
             group = map.groups.get(report.id)
-            if group is not None and _leads(beat, report, group):
+            if group and group.primary == beat.node and report.status == "active" and report.epoch == group.epoch:
                 if self._created.get(group.id) != group.created:
                     self._forget(group.id)  # a deleted group had the same id
                     self._created[group.id] = group.created
@@ -110,8 +110,3 @@ class Loads:
 
 def _is_same(reported: Shard | None, shard: Shard) -> bool:
     return reported is not None and (reported.start, reported.end) == (shard.start, shard.end)
-
-
-def _leads(beat: Heartbeat, report: ReplicaReport, group: Group) -> bool:
-    is_active = report.status == "active" and report.epoch == group.epoch
-    return is_active and group.primary == beat.node

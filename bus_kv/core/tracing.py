@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 
+from msgspec.structs import replace
+
 from bus_kv.core.machine import Span
 from bus_kv.protocol.codec import split_context
 
@@ -35,18 +37,10 @@ class Tracer:
         span.end_ns, span.failure = self._clock(), failure
         self._emit(span)
 
-    def add(
-        self, name: str, contexts: Sequence[str], attributes: Mapping[str, object], start_ns: int, end_ns: int
-    ) -> Span:
-        """Emit a span with known start and end."""
-        span = self.begin(name, contexts, attributes)
-        span.start_ns, span.end_ns = start_ns, end_ns
-        self._emit(span)
-        return span
-
     def add_phases(self, name: str, attributes: Mapping[str, object], begins_ns: dict[str, int], end_ns: int) -> None:
         """Emit a new trace with one span per phase. Each phase ends when the next one begins."""
         starts_ns = [*begins_ns.values()]
-        whole = self.add(name, [], attributes, starts_ns[0], end_ns)
+        whole = replace(self.begin(name, [], attributes), start_ns=starts_ns[0], end_ns=end_ns)
+        self._emit(whole)
         for phase, start_ns, next_ns in zip(begins_ns, starts_ns, [*starts_ns[1:], end_ns], strict=True):
-            self.add(phase, [whole.context], attributes, start_ns, next_ns)
+            self._emit(replace(self.begin(phase, [whole.context], attributes), start_ns=start_ns, end_ns=next_ns))

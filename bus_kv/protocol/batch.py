@@ -241,9 +241,8 @@ class Batch:
         body = {name: value for name, value in fields.items() if value or value == 0}
         if self.clients:
             body["clients"] = self.clients
-            if (
-                len(self.ttls_ms) == len(self.keys) and type(body["ttls_ms"]) is list
-            ):  # a plain column is several times cheaper than pairs
+            # A plain column is several times cheaper than pairs.
+            if len(self.ttls_ms) == len(self.keys) and type(body["ttls_ms"]) is list:
                 body["ttls_ms"] = [*map(self.ttls_ms.get, range(len(self.keys)))]
         body["consistency"] = self.consistency
         if self.atomic:

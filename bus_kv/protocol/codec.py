@@ -16,8 +16,9 @@ from __future__ import annotations
 import base64
 import io
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
+from functools import partial
 from itertools import accumulate
 from typing import Annotated, Any, Final, NoReturn, TypeAlias, TypeVar
 
@@ -298,10 +299,8 @@ def shaped(value: Any, shape: type[T]) -> T:
         raise MalformedRequest(str(error).replace("$.", "")) from None
 
 
-def unshaped(value: msgspec.Struct) -> dict[str, Any]:
-    """Convert a struct to the fields of a body. This inverts `shaped`."""
-    fields: dict[str, Any] = msgspec.to_builtins(value, builtin_types=(bytes,))
-    return fields
+unshaped: Callable[[msgspec.Struct], dict[str, Any]] = partial(msgspec.to_builtins, builtin_types=(bytes,))
+"""Converts a struct to the fields of a body. This inverts `shaped`."""
 
 
 def _from_wire(kind: Any, value: object) -> object:

@@ -136,6 +136,11 @@ class Group:
         return next((m for m in self.members if m.node == node), None)
 
     @property
+    def all_nodes(self) -> set[str]:
+        """The nodes of the members and the learners."""
+        return {m.node for m in (*self.members, *self.learners)}
+
+    @property
     def served_epoch(self) -> int:
         """The last epoch that was ACTIVE; 0 if there was none."""
         if self.state is GroupState.ACTIVE:

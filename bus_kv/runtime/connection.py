@@ -159,11 +159,8 @@ class ConnectOptions:
 
     def argv(self) -> list[str]:
         """Return the flags that, together with `env`, pass these options to a child process."""
-        flags: list[str] = []
-        for name, text in self._texts().items():
-            if text and name not in self._secrets():
-                flags.append(f"--{name.replace('_', '-')}={text}")
-        return flags
+        public = {name: text for name, text in self._texts().items() if text and name not in self._secrets()}
+        return [f"--{name.replace('_', '-')}={text}" for name, text in public.items()]
 
     def env(self) -> dict[str, str]:
         """Return the variables for a child process: the secrets, which `ps` must not show.

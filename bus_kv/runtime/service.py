@@ -9,63 +9,56 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING
 
+import bus_kv
 from bus_kv.core.counters import Endpoint
 from bus_kv.protocol.codec import encode_json
+from bus_kv.runtime.nats_bus import NatsBus, NatsMessage
 from bus_kv.subjects import QUEUE
-
-if TYPE_CHECKING:
-    from bus_kv.runtime.nats_bus import NatsBus, NatsMessage
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceInfo:
+class Service:
     name: str
     id: str
-    version: str
     description: str
     metadata: dict[str, str]
     subjects: dict[str, str]
     """Endpoint name -> subject. Shard subjects are omitted to keep INFO small."""
     started_ns: int
-
-
-class Service:
-    def __init__(self, info: ServiceInfo, counters: Callable[[], Mapping[str, Endpoint]], bus: NatsBus) -> None:
-        self._info, self._counters, self._bus = info, counters, bus
+    counters: Callable[[], Mapping[str, Endpoint]]
+    bus: NatsBus
 
     def start(self) -> None:
         for verb in ("PING", "INFO", "STATS"):
-            for suffix in ("", f".{self._info.name}", f".{self._info.name}.{self._info.id}"):
-                self._bus.subscribe(f"$SRV.{verb}{suffix}", partial(self._reply, verb))
+            for suffix in ("", f".{self.name}", f".{self.name}.{self.id}"):
+                self.bus.subscribe(f"$SRV.{verb}{suffix}", partial(self._reply, verb))
 
     def _reply(self, verb: str, message: NatsMessage) -> None:
-        info = self._info
-        version = info.version.replace(".dev", "-dev")  # NATS tools accept only SemVer
+        version = bus_kv.__version__.replace(".dev", "-dev")  # NATS tools accept only SemVer
         reply: dict[str, object] = {
             "type": f"io.nats.micro.v1.{verb.lower()}_response",
-            "name": info.name,
-            "id": info.id,
+            "name": self.name,
+            "id": self.id,
             "version": version,
-            "metadata": info.metadata,
+            "metadata": self.metadata,
         }
         endpoints = [
-            {"name": name, "subject": subject, "queue_group": QUEUE} for name, subject in info.subjects.items()
+            {"name": name, "subject": subject, "queue_group": QUEUE} for name, subject in self.subjects.items()
         ]
         if verb == "INFO":
-            reply["description"] = info.description
+            reply["description"] = self.description
             reply["endpoints"] = [{**endpoint, "metadata": {}} for endpoint in endpoints]
         elif verb == "STATS":
-            started = datetime.fromtimestamp(info.started_ns / 1e9, UTC)
+            started = datetime.fromtimestamp(self.started_ns / 1e9, UTC)
             reply["started"] = started.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
             reply["endpoints"] = [each | self._statistics(each["name"]) for each in endpoints]
         if message.reply:
-            self._bus.queue(message.reply, encode_json(reply))
-            self._bus.write()
+            self.bus.queue(message.reply, encode_json(reply))
+            self.bus.write()
 
     def _statistics(self, endpoint: str) -> dict[str, object]:
-        counters = self._counters().get(endpoint, Endpoint())
+        counters = self.counters().get(endpoint, Endpoint())
         return {
             "num_requests": counters.requests,
             "num_errors": counters.failures,

@@ -149,8 +149,7 @@ def _is_over(group: Group, map: ShardMap, view: ClusterView) -> bool:
     """Return whether a move has finished, or cannot finish: its target is unfit, or has replaced a lost member."""
     assert group.move is not None
     source, target = group.move
-    has_left = all(m.node != source for m in (*group.members, *group.learners))
-    is_done = has_left or (roles.is_needed(source, group, map) and not group.learners)
+    is_done = source not in group.all_nodes or (roles.is_needed(source, group, map) and not group.learners)
     return not roles.can_take(target, map, view) or (is_done and group.member(target) is not None)
 
 
@@ -258,10 +257,9 @@ def _unfit(view: ClusterView) -> set[str]:
 
 def _target(group: Group, leaving: str, map: ShardMap, view: ClusterView, load: Counter[str]) -> Node | None:
     """Choose the node that replaces `leaving` in a group."""
-    used = {m.node for m in (*group.members, *group.learners)}
-    taken = used | _unfit(view)
+    taken = group.all_nodes | _unfit(view)
     spare = [node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in taken]
-    zones = roles.zones_of(used - {leaving}, map.nodes)
+    zones = roles.zones_of(group.all_nodes - {leaving}, map.nodes)
     return min(spare, key=lambda node: roles.preference(node, zones, load, map), default=None)
 
 

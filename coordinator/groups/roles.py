@@ -230,7 +230,7 @@ def awaits_restart(group: Group, map: ShardMap, view: ClusterView) -> bool:
         return False
     return any(
         beat.leaving
-        and log_end(beat.report(group.id))[1] > 0
+        and log_end(beat.report(group.id))[SEQ] > 0
         and id in map.nodes
         and map.nodes[id].state is NodeState.DOWN
         and view.downtime_ns(id) < view.knobs.restart_wait_s * SECOND_NS
@@ -298,26 +298,20 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
         return None
     if awaits_shards(group, map) and group.id not in map.moving:
         return None
-    used = {m.node for m in (*group.members, *group.learners)}
     # Adding a learner costs an epoch, so skip nodes that may have died when this epoch began.
     is_urgent = len(group.members) < min_quorums(group, map)[-1]
-    spares = [m for m in spares_beside(used, map, view, is_urgent) if view.is_fresh(group.id, m)]
+    spares = [m for m in spares_beside(group.all_nodes, map, view, is_urgent) if view.is_fresh(group.id, m)]
     spares = [m for m in spares if m in only or not only]
-    with_data = [m for m in spares if log_end(view.report(group.id, m))[1] > 0]
+    with_data = [m for m in spares if log_end(view.report(group.id, m))[SEQ] > 0]
     if awaits_restart(group, map, view):
         spares = with_data
     if not spares:
         return None
     if group.carries and (target := map.groups.get(group.carries[TARGET])):
         spares = [m for m in spares if m in target.members] or spares
-    load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
-
+    load, zones = replica_counts(map.groups.values()), zones_of(group.all_nodes, map.nodes)
     spares = [m for m in spares if m.node not in view.faulty] or spares
-
-    def rank(member: Member) -> tuple[bool, int, bool, float, str]:
-        return preference(map.nodes[member.node], zones, load, map, has_data=member in with_data)
-
-    best = min(spares, key=rank)
+    best = min(spares, key=lambda m: preference(map.nodes[m.node], zones, load, map, has_data=m in with_data))
     return Roles(group.members, group.primary, (*group.learners, best))
 
 
@@ -332,10 +326,9 @@ def take_back(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     copy = view.report(group.id, group.learners[0])
     if copy is None or not 0 < copy.copied < COPIED_MAX:
         return None
-    members = nodes_of(group)
-    for spare in spares_beside({*members, group.learners[0].node}, map, view):
+    for spare in spares_beside(group.all_nodes, map, view):
         report = view.report(group.id, spare)
-        is_in_own_zone = map.nodes[spare.node].zone not in zones_of(members, map.nodes)
+        is_in_own_zone = map.nodes[spare.node].zone not in zones_of(nodes_of(group), map.nodes)
         if report and report.flushed and is_in_own_zone and view.is_fresh(group.id, spare):
             return Roles(group.members, group.primary, (spare,))
     return None
@@ -505,8 +498,9 @@ def replica_counts(groups: Iterable[Group]) -> Counter[str]:
     """Count the replicas per node as if all moves had finished."""
     counts: Counter[str] = Counter()
     for group in groups:
-        nodes = {member.node for member in (*group.members, *group.learners)}
-        counts.update(nodes if group.move is None else nodes - {group.move[SOURCE]} | {group.move[TARGET]})
+        counts.update(
+            group.all_nodes if group.move is None else group.all_nodes - {group.move[SOURCE]} | {group.move[TARGET]}
+        )
     return counts
 
 

@@ -277,11 +277,8 @@ def _shard_id(keyspace: str, number: int, map: ShardMap) -> str:
 
 def without_node(node: str, old: ShardMap) -> ShardMap:
     """Remove a node, unless it is in use or a failover may still have to seal its replica."""
-    is_sealed = any(
-        group.last_active and node in {member.node for member in group.last_active.members}
-        for group in old.groups.values()
-    )
-    if node not in old.nodes or is_sealed or why_needed(node, old):
+    to_seal = {m.node for group in old.groups.values() if group.last_active for m in group.last_active.members}
+    if node not in old.nodes or node in to_seal or why_needed(node, old):
         return old
     nodes = {id: known for id, known in old.nodes.items() if id != node}
     return replace(old, nodes=nodes)
@@ -289,11 +286,8 @@ def without_node(node: str, old: ShardMap) -> ShardMap:
 
 def why_needed(node: str, map: ShardMap) -> str:
     """Return why a node cannot be removed and what to do about it, or "" if it can."""
-    state, groups = map.nodes[node].state, []
-    for id, group in sorted(map.groups.items()):
-        nodes = {member.node for member in (*group.members, *group.learners)}
-        if node in nodes or (group.move and group.move[TARGET] == node):
-            groups.append(id)
+    state = map.nodes[node].state
+    groups = [id for id, g in sorted(map.groups.items()) if node in g.all_nodes or (g.move and g.move[TARGET] == node)]
     names = ", ".join(groups[:10])
     alone = [id for id in groups if {m.node for m in map.groups[id].members} == {node}]
     if state is NodeState.DOWN and alone:

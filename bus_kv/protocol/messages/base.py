@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cache, partial
+from functools import cache
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar, TypeVarTuple, get_args
 
 import msgspec
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id, Promise, Text, decode_cbor, encode_cbor, shaped
+from bus_kv.protocol.codec import Count, Id, Promise, Text, decode_cbor, encode_cbor, shaped, unshaped
 from bus_kv.protocol.shard_map import Group, group_from_document
 
 EPOCHS_AHEAD_MAX = 1_000_000
@@ -93,7 +93,7 @@ class FetchPiece(NodeRequest[Piece], tag="piece", rename={"start": "from"}):
 
 # ---- encoding ----
 
-to_wire: Callable[[Message], dict[str, object]] = partial(msgspec.to_builtins, builtin_types=(bytes,))
+to_wire: Callable[[Message], dict[str, object]] = unshaped
 
 
 def encode(message: Message) -> bytes:
@@ -128,7 +128,6 @@ def checked_group(record: Any) -> Group:
         group = group_from_document(record)
     except (KeyError, TypeError, ValueError) as error:
         raise MalformedRequest(f"invalid group record: {error}") from None
-    nodes = [member.node for member in (*group.members, *group.learners)]
-    if group.member(group.primary) is None or len({*nodes}) < len(nodes):
+    if group.member(group.primary) is None or len(group.all_nodes) < len(group.members) + len(group.learners):
         raise MalformedRequest("the group's primary is not a member, or a node is listed twice")
     return group
