@@ -126,7 +126,7 @@ class InternalKnobs:
 
     turn_operations_max: int = 100
     """A turn ends after this many operations. The rest of the inbox waits for the next turn."""
-    intent_operations_max: int = 1000
+    hold_operations_max: int = 1000
     """A transaction's operations on one group are logged in pieces of at most this size. A node answers no probe while
     it evaluates one."""
     dedup_runs_max: int = 50_000

@@ -212,7 +212,7 @@ class Transactions(TimedComponent):
         node, longest = self._node, max(map(len, batch.keys))
         step_bytes = STEP_BYTES + GROUP_BYTES * len(node.map.groups) + GROWTH_BYTES * quotas + 3 * longest
         room = node.sizes.shared.batch - step_bytes
-        count_max = min(node.knobs.intent_operations_max, node.sizes.operations - FIRST_INDEX)
+        count_max = min(node.knobs.hold_operations_max, node.sizes.operations - FIRST_INDEX)
         if len(indexes) <= count_max and _size(batch, indexes) <= room:
             return [indexes]
         pieces: list[list[int]] = [[]]

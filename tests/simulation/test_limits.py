@@ -37,7 +37,7 @@ def code_of(outcome: Any) -> str | None:
 
 @pytest.mark.parametrize("piece", [1000, 1])
 def test_an_atomic_request_counts_by_its_sum_in_each_keyspace(piece: int) -> None:
-    stage = Stage([*TWO_GROUPS, Layout("other", [], ["g2"])], intent_operations_max=piece)
+    stage = Stage([*TWO_GROUPS, Layout("other", [], ["g2"])], hold_operations_max=piece)
     fill(stage)
 
     def assert_refused(*ops: dict[str, Any]) -> None:

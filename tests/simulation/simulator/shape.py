@@ -257,4 +257,4 @@ def _knobs(random: Random, haste: int) -> Knobs:
         groups=random.choice([0, 0, 3]),
         remove_after_s=random.choice([0.0, 0.1, 600.0]),
     )
-    return replace(knobs, intent_operations_max=knobs.turn_operations_max)
+    return replace(knobs, hold_operations_max=knobs.turn_operations_max)
