@@ -23,7 +23,7 @@ from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.otlp import Source, is_otlp_enabled, resource_of
 from bus_kv.runtime.process import ProcessError
 from observability import catalogue as c
-from observability.catalogue import COUNTER, HISTOGRAM, PROCESS, SERVER_METRICS, Metric, Reading, prometheus_label
+from observability.catalogue import PROCESS, SERVER_METRICS, Metric, Reading, prometheus_label
 from observability.endpoint import Probe, serve_http
 
 log = logging.getLogger("bus_kv.metrics")
@@ -87,20 +87,16 @@ def _family(source: Source, metric: Metric, readings: list[Reading]) -> Any:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
     labels = [prometheus_label(name) for name in (PROCESS, *metric.attributes)]
-    name, text = metric.prometheus_name, metric.meaning
-    if metric.kind == HISTOGRAM:
-        histogram = HistogramMetricFamily(name, text, labels=labels)
-        for _, durations, values in readings:
-            assert isinstance(durations, Durations)
+    kind = {c.COUNTER: CounterMetricFamily, c.GAUGE: GaugeMetricFamily, c.HISTOGRAM: HistogramMetricFamily}[metric.kind]
+    family = kind(metric.prometheus_name, metric.meaning, labels=labels)
+    for _, value, values in readings:
+        if isinstance(value, Durations):
             # Prometheus expects cumulative counts.
-            buckets = [*zip([*map(str, BOUNDS_S), "+Inf"], accumulate([*durations.counts]), strict=True)]
-            histogram.add_metric([source.id, *values], buckets, durations.total_ns / 1e9)
-        return histogram
-    family = CounterMetricFamily if metric.kind == COUNTER else GaugeMetricFamily
-    numbers = family(name, text, labels=labels)
-    for _, number, values in readings:
-        numbers.add_metric([source.id, *values], number)  # type: ignore[arg-type]
-    return numbers
+            buckets = [*zip([*map(str, BOUNDS_S), "+Inf"], accumulate([*value.counts]), strict=True)]
+            family.add_metric([source.id, *values], buckets, value.total_ns / 1e9)
+        else:
+            family.add_metric([source.id, *values], value)
+    return family
 
 
 # ---- OTLP ----
@@ -145,33 +141,26 @@ class _Pusher:
         from opentelemetry.sdk.metrics import export as sdk
         from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-        metrics = [self._metric(metric, values) for metric, values in self._readings().items()]
+        def point(metric: Metric, value: float | Durations, values: tuple[str, ...]) -> Any:
+            attributes = {PROCESS: self._source.id} | dict(zip(metric.attributes, values, strict=True))
+            when = (self._began_ns, time.time_ns())
+            if not isinstance(value, Durations):
+                return sdk.NumberDataPoint(attributes, *when, value)
+            counts, total_s = [*value.counts], value.total_ns / 1e9
+            unknown: Any = None  # min and max are optional in OTLP
+            return sdk.HistogramDataPoint(attributes, *when, sum(counts), total_s, counts, BOUNDS_S, unknown, unknown)
+
+        metrics = []
+        for metric, readings in self._readings().items():
+            points = [point(*reading) for reading in readings]
+            data: Any = sdk.Gauge(points)
+            if metric.kind == c.HISTOGRAM:
+                data = sdk.Histogram(points, sdk.AggregationTemporality.CUMULATIVE)
+            elif metric.kind == c.COUNTER:
+                data = sdk.Sum(points, sdk.AggregationTemporality.CUMULATIVE, is_monotonic=True)
+            metrics.append(sdk.Metric(metric.name, metric.meaning, metric.unit, data))
         scope = InstrumentationScope("bus_kv", self._source.version)
         return sdk.MetricsData([sdk.ResourceMetrics(self._resource, [sdk.ScopeMetrics(scope, metrics, "")], "")])
-
-    def _metric(self, metric: Metric, readings: list[Reading]) -> Any:
-        from opentelemetry.sdk.metrics import export as sdk
-
-        since_start = sdk.AggregationTemporality.CUMULATIVE
-        points = [self._point(reading) for reading in readings]
-        data: Any = sdk.Gauge(points)
-        if metric.kind == HISTOGRAM:
-            data = sdk.Histogram(points, since_start)
-        elif metric.kind == COUNTER:
-            data = sdk.Sum(points, since_start, is_monotonic=True)
-        return sdk.Metric(metric.name, metric.meaning, metric.unit, data)
-
-    def _point(self, reading: Reading) -> Any:
-        from opentelemetry.sdk.metrics import export as sdk
-
-        metric, value, values = reading
-        attributes = {PROCESS: self._source.id} | dict(zip(metric.attributes, values, strict=True))
-        when = (self._began_ns, time.time_ns())
-        if not isinstance(value, Durations):
-            return sdk.NumberDataPoint(attributes, *when, value)
-        counts, total_s = [*value.counts], value.total_ns / 1e9
-        unknown: Any = None  # min and max are optional in OTLP
-        return sdk.HistogramDataPoint(attributes, *when, sum(counts), total_s, counts, BOUNDS_S, unknown, unknown)
 
 
 # ---- readings common to all processes ----
