@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import time
 from collections.abc import Callable
 
-from bus_kv.client.client import Client
+from bus_kv.client.client import connect
 from bus_kv.errors import BusKVError
-from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import HEALTHY_DEADLINE_S, LocalCluster
 
 QUICK_KNOBS = {"scale_up_after_s": 10, "scale_down_after_s": 30, "scale_settle_s": 5, "scale_cpu": 0.2}
@@ -23,7 +21,7 @@ async def set_autoscale(cluster: LocalCluster, allowed: str) -> None:
     This must not wait for a healthy cluster, which may lack nodes until they are wanted.
     """
     until_s = time.monotonic() + HEALTHY_DEADLINE_S
-    async with Client(cluster.connection, Knobs(), secrets.token_hex(8)) as db:
+    async with connect(options=cluster.connection) as db:
         while True:
             try:
                 await db.admin("config", {"autoscale": allowed})
@@ -36,7 +34,7 @@ async def set_autoscale(cluster: LocalCluster, allowed: str) -> None:
 
 async def obey_wanted_nodes(cluster: LocalCluster, tell: Callable[[str], object]) -> None:
     """Keep the nodes n1 to n<wanted> started, and no others. Runs until cancelled. A node that dies stays dead."""
-    async with Client(cluster.connection, Knobs(), secrets.token_hex(8)) as db:
+    async with connect(options=cluster.connection) as db:
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
             try:

@@ -28,16 +28,11 @@ def main() -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     for folder in sys.argv[1:]:
-        _remove(folder)
-
-
-def _remove(folder: str) -> None:
-    """Remove the folder, with retries because a dying process may still write to it."""
-    for _ in range(_REMOVALS_MAX):
-        shutil.rmtree(folder, ignore_errors=True)
-        if not os.path.exists(folder):
-            return
-        time.sleep(_PAUSE_S)
+        for _ in range(_REMOVALS_MAX):  # a dying process may still write to the folder
+            shutil.rmtree(folder, ignore_errors=True)
+            if not os.path.exists(folder):
+                break
+            time.sleep(_PAUSE_S)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import json
 import random
 import re
 import socket
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Self
@@ -114,8 +115,9 @@ class NatsServer(Child):
         self.folder = folder.absolute()
         super().__init__(self.folder.name, [], {}, self.folder / "nats-server.log", guard)
         self._cwd = self.folder
-        self._binary, self._port = binary, port
-        self._extra, self._sync_always, self.config = extra, sync_always, config
+        self._binary, self._port, self.config = binary, port, config
+        store_dir = self.folder / "jetstream"
+        self._default_config = partial(write_config, store_dir=store_dir, extra=extra, sync_always=sync_always)
         self.version: Version = (0, 0, 0)
         """The server's version, set by `start`."""
 
@@ -144,7 +146,7 @@ class NatsServer(Child):
             self.folder.mkdir(parents=True, exist_ok=True)
             for stale in self.folder.glob("*.ports"):
                 stale.unlink()
-            config.write_text(self._config_text())
+            config.write_text(self.config or self._default_config(self.version, port=port))
             self.log_path.touch()
         except OSError as error:
             raise NatsServerError(f"cannot write to {self.folder}: {error.strerror}") from error
@@ -160,15 +162,6 @@ class NatsServer(Child):
         except BaseException:
             await self.kill()
             raise
-
-    def _config_text(self) -> str:
-        return self.config or write_config(
-            self.version,
-            port=self._port or -1,
-            store_dir=self.folder / "jetstream",
-            extra=self._extra,
-            sync_always=self._sync_always,
-        )
 
     async def _ready(self) -> int:
         """Wait until this process accepts clients, and return its port."""

@@ -145,8 +145,7 @@ class Child:
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)  # it may have been paused
         try:
-            async with asyncio.timeout(_STOP_DEADLINE_S):
-                await self._wait()
+            await self._wait()
         except TimeoutError:
             await self.kill()
 
@@ -154,8 +153,7 @@ class Child:
         """Kill the process with SIGKILL."""
         if self.is_running:
             self.signal(signal.SIGKILL)
-            async with asyncio.timeout(_STOP_DEADLINE_S):
-                await self._wait()
+            await self._wait()
 
     def signal(self, number: signal.Signals) -> None:
         assert self._process is not None
@@ -164,7 +162,8 @@ class Child:
 
     async def _wait(self) -> None:
         assert self._process is not None
-        await self._process.wait()
+        async with asyncio.timeout(_STOP_DEADLINE_S):
+            await self._process.wait()
         self._forget()
 
     def _forget(self) -> None:
