@@ -48,13 +48,15 @@ _LONG_S = 0.25
 """Latency above which a write counts as delayed."""
 _DEAD_S_MAX = 1.5
 """Maximum wait for a new primary before the killed one is restarted."""
-
-
 _GROWTH_WRITERS = 16
 _GROWTH_DEADLINE_S = 120.0
 
 _CHARACTERS_MIN = 5000
 """Smallest data set in which the steps use disjoint keys."""
+
+PARSER = argparse.ArgumentParser(prog="bus-kv demo", description=__doc__)
+PARSER.add_argument("--characters", type=int, help="characters to load (default: all)")
+PARSER.add_argument("--nodes", type=int, default=3, help="number of nodes")
 
 
 class Mismatch(CommandFailed):
@@ -85,17 +87,10 @@ def say(text: str = "") -> None:
     print(text, flush=True)
 
 
-def parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="bus-kv demo", description=__doc__)
-    parser.add_argument("--characters", type=int, help="characters to load (default: all)")
-    parser.add_argument("--nodes", type=int, default=3, help="number of nodes")
-    return parser
-
-
 def main() -> int:
-    arguments = parser().parse_args()
+    arguments = PARSER.parse_args()
     if arguments.characters is not None and arguments.characters < _CHARACTERS_MIN:
-        parser().error(f"--characters must be at least {_CHARACTERS_MIN}")
+        PARSER.error(f"--characters must be at least {_CHARACTERS_MIN}")
     return run(Output(as_json=False), _demo(arguments.characters, arguments.nodes))
 
 
@@ -202,8 +197,8 @@ async def _change(demo: Demo) -> None:
 class _WriteStats:
     """Statistics of a continuous stream of writes."""
 
-    acknowledged: int = 0
     durations_s: list[float] = field(default_factory=list)
+    """One for each acknowledged write."""
     killed_at: float = inf
     accepted_at: float | None = None
     """Time of the first acknowledgement of a write that started after the kill."""
@@ -213,9 +208,8 @@ class _WriteStats:
     def record(self, started: float) -> None:
         """Record the acknowledgement of a write."""
         now = perf_counter()
-        self.acknowledged += 1
         self.durations_s.append(now - started)
-        if self.acknowledged == _KILL_AFTER_WRITES:
+        if len(self.durations_s) == _KILL_AFTER_WRITES:
             self.reached.set()
         if started > self.killed_at and self.accepted_at is None:
             self.accepted_at = now
@@ -241,7 +235,7 @@ async def _crash(demo: Demo) -> None:
     waited = sum(duration_s > _LONG_S for duration_s in stream.durations_s)
     say(f"  writes were accepted again {stream.accepted_at - stream.killed_at:.2f} s after the kill")
     say(
-        f"  all {stream.acknowledged:,} acknowledged; {waited} were delayed, by at most "
+        f"  all {len(stream.durations_s):,} acknowledged; {waited} were delayed, by at most "
         f"{max(stream.durations_s):.2f} s; the primary is {await _primary(demo)}"
     )
 
@@ -267,7 +261,7 @@ async def _kill_and_restart(cluster: LocalCluster, primary: str, stream: _WriteS
     await stream.reached.wait()
     stream.killed_at = perf_counter()
     await cluster.kill(primary)
-    say(f"  {primary} killed after {stream.acknowledged:,} acknowledged writes")
+    say(f"  {primary} killed after {len(stream.durations_s):,} acknowledged writes")
     with suppress(TimeoutError):
         async with asyncio.timeout(_DEAD_S_MAX):
             await stream.accepted.wait()
@@ -331,7 +325,7 @@ async def _grow(demo: Demo) -> None:
         await _watch_growth(demo, await demo.cluster.add_node())
         stop.set()
     slowest_s = max(stream.durations_s)
-    say(f"  {stream.acknowledged:,} writes during the rebalance; the slowest took {slowest_s:.2f} s")
+    say(f"  {len(stream.durations_s):,} writes during the rebalance; the slowest took {slowest_s:.2f} s")
     shards = (await demo.db.map()).shards
     rows = [[s.id, s.start.decode(), s.group, s.primary, ", ".join(s.members)] for s in shards]
     print_table(["shard", "first key", "group", "primary", "members"], rows)

@@ -82,8 +82,7 @@ async def console(
             serving = asyncio.create_task(server.serve([listener]))
             serving.add_done_callback(lambda _: stop.set())
             url = f"http{'s' * bool(https_cert)}://{f'[{host}]' if ':' in host else host}:{port}/"
-            call.out.document({"console": url})
-            call.out.line(f"console    {url}")
+            call.out.result({"console": url}, f"console    {url}")
             await stop.wait()
             server.should_exit = True
             await serving

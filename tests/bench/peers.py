@@ -19,7 +19,7 @@ from bus_kv.tools.bench.measure import Timing
 from bus_kv.tools.bench.workloads import Distribution, Setup
 from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.bench import Callers, Folder, Keys, Seconds, ValueBytes, Warmup, set_up
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_errors
 from tests.bench import report
 from tests.bench.report import CAREFUL_PUT, GET, LONE_GET, LONE_PUT, PUT
 from tests.bench.rounds import Experiment
@@ -63,10 +63,8 @@ async def peers(
             raise CommandFailed("UNSUPPORTED", advice)
         call.out.note(f"leaving out {name}, because {advice}")
         chosen.remove(name)
-    try:
+    with file_errors(f"--out {out} cannot be written"):
         out.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise file_failure(f"--out {out} cannot be written", error) from None
 
     plan = Experiment([], callers, keys, value_bytes, Distribution.UNIFORM, Timing(warmup, seconds), rounds)
     with set_up(call, data, nodes=3) as setup:

@@ -17,7 +17,7 @@ import typer
 from bus_kv.protocol.settings import GROUPS_MAX
 from bus_kv.runtime.process import FAILED, OK, ProcessError, parse_knobs
 from bus_kv.tools.cli.app import main, program
-from bus_kv.tools.cli.command import Call, UsageError, file_failure, stop_on_sigterm
+from bus_kv.tools.cli.command import Call, UsageError, file_errors, stop_on_sigterm
 from tests.chaos.cycles import elle_lines
 from tests.chaos.faults import FAULTS, Fault
 from tests.chaos.run import Plan, Report, Trial
@@ -143,10 +143,8 @@ async def _run(call: Call, fault: Fault, plan: Plan, parent: Path, save: Callabl
     """Run one fault and save its report, even if interrupted. Keep the cluster's data after a violation."""
 
     call.out.note(f"{fault.name}: at least {plan.operations:,} operations")
-    try:
+    with file_errors(f"--data {parent} cannot be written"):
         folder = Path.cwd() / tempfile.mkdtemp(prefix=f"bus_kv-chaos-{fault.name}-", dir=parent)
-    except OSError as error:
-        raise file_failure(f"--data {parent} cannot be written", error) from None
     trial = Trial(folder, fault, plan, call.out.note)
     try:
         verdict = await trial.run()
@@ -162,11 +160,9 @@ async def _run(call: Call, fault: Fault, plan: Plan, parent: Path, save: Callabl
 
 
 def _write(option: str, path: Path, text: str) -> None:
-    try:
+    with file_errors(f"{option} {path} cannot be written"):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    except OSError as error:
-        raise file_failure(f"{option} {path} cannot be written", error) from None
 
 
 def _print_report(call: Call, document: dict[str, Any], path: Path) -> None:

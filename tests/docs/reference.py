@@ -130,7 +130,7 @@ def all_commands() -> dict[str, Any]:
 
     found = dict(walk(typer.main.get_command(app), ""))
     found |= {name: one for name, one in walk(typer.main.get_command(program(console, top)), "") if name}
-    parsers = (demo.parser(), nodes.__main__.PARSER, coordinator.__main__.PARSER)
+    parsers = (demo.PARSER, nodes.__main__.PARSER, coordinator.__main__.PARSER)
     return found | {parser.prog.removeprefix("bus-kv "): parser for parser in parsers}
 
 

@@ -25,7 +25,7 @@ import pyarrow.parquet
 
 from bus_kv.protocol.codec import Count, Id, TimeMs
 from bus_kv.protocol.settings import KeyspaceSettings
-from bus_kv.runtime.files import sync_directory
+from bus_kv.runtime.files import make_directory, sync_directory
 
 LAYOUT = 1
 """The version of the files. It is independent of the cluster's format: every later release reads these backups."""
@@ -347,8 +347,7 @@ class Folder:
                 return
             # pyarrow has no fsync.
             target = Path(self._root, path)
-            created = [parent for parent in target.parents if not parent.exists()]
-            target.parent.mkdir(parents=True, exist_ok=True)
+            make_directory(target.parent)
             partial = target.with_suffix(".partial")
             try:
                 with partial.open("wb") as file:
@@ -358,8 +357,7 @@ class Folder:
                 partial.replace(target)
             finally:
                 partial.unlink(missing_ok=True)
-            for entry in (target, *created):
-                sync_directory(entry.parent)
+            sync_directory(target.parent)
 
     @contextmanager
     def _failing(self, action: str) -> Iterator[None]:

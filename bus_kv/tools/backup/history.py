@@ -49,7 +49,12 @@ def usable_chains(
     folder: Folder, previous: Manifest, now: Mapping[str, KeyspaceAtCut], note: Callable[[str], None]
 ) -> dict[str, Saved]:
     """Return the keyspaces of `previous` whose chains an incremental backup should continue."""
-    usable = {
+    try:
+        _check_presence(folder, previous)
+    except Damaged as error:
+        note(f"{error}; taking a full backup")
+        return {}
+    return {
         name: saved
         for name, saved in previous.keyspaces.items()
         if name in now
@@ -57,12 +62,6 @@ def usable_chains(
         and saved.chain.backups < CHAIN_BACKUPS_MAX
         and saved.chain.change_bytes <= max(saved.chain.full_bytes, CHAIN_BYTES_MIN)
     }
-    try:
-        _check_presence(folder, previous)
-    except Damaged as error:
-        note(f"{error}; taking a full backup")
-        return {}
-    return usable
 
 
 def _check_presence(folder: Folder, manifest: Manifest) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from time import perf_counter_ns
@@ -103,12 +103,16 @@ async def run_callers(
             index += 1
 
     stride = max(len(arguments) // callers, 1)
+    await run_together(loop(i * stride) for i in range(callers))
+    seconds = (perf_counter_ns() - begin_ns) / 1e9
+    return Result(callers, len(latencies) * operations_per_call, seconds, sorted(latencies))
+
+
+async def run_together(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run the calls concurrently. The first exception cancels the others, and is raised by itself."""
     try:
         async with asyncio.TaskGroup() as group:
-            for i in range(callers):
-                group.create_task(loop(i * stride))
+            for call in calls:
+                group.create_task(call)
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
-    seconds = (perf_counter_ns() - begin_ns) / 1e9
-    latencies.sort()
-    return Result(callers, len(latencies) * operations_per_call, seconds, latencies)

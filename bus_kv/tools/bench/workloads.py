@@ -131,20 +131,14 @@ async def run(db: Client, workload: Workload, data: Data, callers: int, timing: 
             items = [(key, data.value) for key in data.picked]
             chunks = [items[i : i + MANY] for i in range(0, len(items) - MANY, MANY)]
             return await measure(db.put_many, chunks, operations_per_call=MANY)
-        case Workload.SCAN:
-            return await _run_scan(db, data.keys, callers, timing)
+        case Workload.SCAN:  # `MANY` keys from evenly spaced start keys
+            count = min(MANY, len(data.keys))
+            starts = [data.keys[i * (len(data.keys) - count) // MANY_CALLERS_MAX] for i in range(MANY_CALLERS_MAX)]
+
+            async def read(start: bytes) -> None:
+                async for _ in pages(db.call, SCAN, given(start=start), count, MANY):
+                    pass
+
+            return await measure(read, starts, operations_per_call=count)
         case _:
             raise AssertionError(workload)
-
-
-async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Timing) -> Result:
-    """Measure scans of `MANY` keys from evenly spaced start keys."""
-    count = min(MANY, len(keys))
-    last = len(keys) - count
-    starts = [i * last // MANY_CALLERS_MAX for i in range(MANY_CALLERS_MAX)]
-
-    async def read(start: bytes) -> None:
-        async for _ in pages(db.call, SCAN, given(start=start), count, MANY):
-            pass
-
-    return await run_callers(read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count)

@@ -18,6 +18,7 @@ import random
 import struct
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
@@ -28,7 +29,7 @@ from bus_kv.client.client import Client
 from bus_kv.errors import BusyError, OutcomeUnknown
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.tools.bench import cpu
-from bus_kv.tools.bench.measure import ZIPF_EXPONENT, Result, Timing, run_callers
+from bus_kv.tools.bench.measure import ZIPF_EXPONENT, Result, Timing, run_callers, run_together
 from bus_kv.tools.bench.workloads import MANY, MANY_CALLERS_MAX
 
 Show = Callable[[str, float], None]
@@ -228,23 +229,16 @@ async def _in_chunks(
 
     show(0.0)
     started_s = perf_counter()
-    try:
-        async with asyncio.TaskGroup() as group:
-            for _ in range(callers):
-                group.create_task(loop())
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from None
+    await run_together(loop() for _ in range(callers))
     return Result(callers, count, perf_counter() - started_s, sorted(latencies_ns))
 
 
 async def _write(call: Callable[..., Awaitable[object]], *arguments: object) -> None:
     """Repeat a write while the cluster pushes back, as it does when writes outrun its flushes. A repeat is harmless."""
     for _ in range(WRITE_ATTEMPTS_MAX - 1):
-        try:
+        with suppress(BusyError, OutcomeUnknown):
             await call(*arguments)
-        except (BusyError, OutcomeUnknown):
-            continue
-        return
+            return
     await call(*arguments)
 
 

@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import textwrap
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
 
 import typer
 
@@ -28,6 +28,8 @@ from bus_kv.tools.cli.progress import watched
 ShardId = Annotated[str, typer.Argument(metavar="SHARD", help="shard id", show_default=False)]
 ShardOrGroup = Annotated[str, typer.Argument(metavar="SHARD", help="shard id or group id", show_default=False)]
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="node id", show_default=False)]
+KeyspaceName = Annotated[str, typer.Argument(metavar="NAME", show_default=False)]
+Policy = Literal["range", "hash"]
 Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace name")]
 
 _SETTINGS = KEYSPACE_SETTINGS | CLUSTER_SETTINGS
@@ -58,8 +60,7 @@ async def nodes_drain(
         return {"node": node, "state": await watched(call, db, drained(db, node), node)} if wait else reply
 
     reply = await call.with_client(work)
-    call.out.document(reply)
-    call.out.line(f"node {node} is {reply['state']}")
+    call.out.result(reply, f"node {node} is {reply['state']}")
 
 
 async def nodes_undrain(call: Call, node: NodeId) -> None:
@@ -68,8 +69,7 @@ async def nodes_undrain(call: Call, node: NodeId) -> None:
     - `bus-kv nodes undrain n1`
     """
     reply = await call.admin("undrain", {"node": node})
-    call.out.document(reply)
-    call.out.line(f"node {node} is {reply['state']}")
+    call.out.result(reply, f"node {node} is {reply['state']}")
 
 
 async def nodes_remove(call: Call, node: NodeId) -> None:
@@ -81,8 +81,7 @@ async def nodes_remove(call: Call, node: NodeId) -> None:
     - `bus-kv nodes remove n1`
     """
     reply = await call.admin("remove_node", {"node": node})
-    call.out.document(reply)
-    call.out.line(f"removed node {node}")
+    call.out.result(reply, f"removed node {node}")
 
 
 # ---- settings ----
@@ -145,9 +144,8 @@ async def config_set(
     - `bus-kv config set autoscale 3:9`
     """
     settings = await call.admin("config", {"keyspace": keyspace, str(name): _parse_setting(name, value)})
-    call.out.document(settings)
     owner = f"keyspace {keyspace}" if name in KEYSPACE_SETTINGS else "the cluster"
-    call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
+    call.out.result(settings, f"{name} of {owner} is {_setting_text(name, settings)}")
     if name == "primary_zones" and settings[name]:
         await _warn_of_empty_zones(call, settings[name])
 
@@ -177,7 +175,7 @@ def _parse_setting(name: str, text: str) -> str | float | bool | list[str] | Non
         return None
     kind = _SETTINGS[name][0]
     if name == "consistency":
-        if text not in [*Level]:
+        if text not in get_args(Level):
             raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
         return text
     if kind is str:
@@ -259,9 +257,8 @@ async def shards_split(
         return reply, _settings(await db.map(), reply.new.keyspace)["policy"]
 
     reply, policy = await call.with_client(work)
-    call.out.document(reply)
     first = f"{'hash ' if policy == 'hash' else ''}{bound_text(reply.new.start, policy)!r}"
-    call.out.line(f"split {shard}: the new shard {reply.new.id} starts at {first}")
+    call.out.result(reply, f"split {shard}: the new shard {reply.new.id} starts at {first}")
 
 
 async def shards_move(
@@ -335,12 +332,11 @@ async def failover_run(call: Call, shard: ShardOrGroup) -> None:
 
 
 def _print_roles(call: Call, shard: ServedGroup) -> None:
-    call.out.document(shard)
     roles = f"members {', '.join(shard.members)}"
     if shard.learners:
         roles += f"; learners {', '.join(shard.learners)}"
     served = f"{whole_group(shard.id, shard.group)} is served by {shard.primary} under epoch {shard.epoch}"
-    call.out.line(f"{served}; {roles}")
+    call.out.result(shard, f"{served}; {roles}")
 
 
 def whole_group(id: str, group: str) -> str:
@@ -361,8 +357,7 @@ async def shards_merge(
     - `bus-kv shards merge s1 s2`
     """
     reply = await call.with_client(lambda db: watched(call, db, merge(db, left, right)))
-    call.out.document(reply["shard"])
-    call.out.line(f"merged shard {right} into {left}")
+    call.out.result(reply["shard"], f"merged shard {right} into {left}")
 
 
 async def shards_delete(call: Call, shard: ShardId, force: Force = False) -> None:
@@ -372,8 +367,7 @@ async def shards_delete(call: Call, shard: ShardId, force: Force = False) -> Non
     - `bus-kv shards delete s2 --force`
     """
     reply = await call.with_client(lambda db: db.delete_shard(shard, force=force))
-    call.out.document(reply)
-    call.out.line(f"deleted shard {shard}{_deleted_keys_text(reply)}")
+    call.out.result(reply, f"deleted shard {shard}{_deleted_keys_text(reply)}")
 
 
 def _deleted_keys_text(reply: DeletedShard | DeletedKeyspace) -> str:
@@ -417,11 +411,6 @@ def _step_text(step: RebalanceStep) -> str:
 # ---- keyspaces ----
 
 
-class Policy(StrEnum):
-    RANGE = "range"
-    HASH = "hash"
-
-
 async def keyspaces_list(call: Call) -> None:
     """List the keyspaces with their settings, limits and sizes. A size is a few seconds old.
 
@@ -446,7 +435,7 @@ def _with_setting_options(command: Command) -> Command:
     """Replace a command's `**settings` by an option for each setting of a keyspace."""
     *parameters, rest = inspect.signature(command, eval_str=True).parameters.values()
     for name, (kind, setting) in KEYSPACE_SETTINGS.items():
-        values = Literal["one", "quorum", "all"] if name == "consistency" else kind
+        values = Level if name == "consistency" else kind
         option = Annotated[values | None, typer.Option(help=setting.help.partition(". ")[0].rstrip("."))]  # type: ignore[valid-type]
         parameters.append(inspect.Parameter(name, rest.KEYWORD_ONLY, default=None, annotation=option))
     command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
@@ -456,11 +445,11 @@ def _with_setting_options(command: Command) -> Command:
 @_with_setting_options
 async def keyspaces_create(
     call: Call,
-    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)],
+    name: KeyspaceName,
     split_at: Annotated[
         list[str] | None, typer.Option(metavar="KEY", help="boundary between two shards; repeatable")
     ] = None,
-    policy: Annotated[Policy, typer.Option(help="range keeps keys in order; hash spreads them evenly")] = Policy.RANGE,
+    policy: Annotated[Policy, typer.Option(help="range keeps keys in order; hash spreads them evenly")] = "range",
     shards: Annotated[int | None, typer.Option(help="initial number of shards of a hash keyspace")] = None,
     group: InGroup = None,
     **settings: Any,
@@ -478,16 +467,14 @@ async def keyspaces_create(
     """
     created = await call.with_client(
         lambda db: db.create_keyspace(
-            name, split_at=sorted(split_at or []), policy=str(policy), shards=shards, group=group, **settings
+            name, split_at=sorted(split_at or []), policy=policy, shards=shards, group=group, **settings
         )
     )
     call.out.document({"keyspace": name} | unshaped(created))
     call.out.line(f"created keyspace {name} with shards {ids_text(created.shards)}")
 
 
-async def keyspaces_delete(
-    call: Call, name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)], force: Force = False
-) -> None:
+async def keyspaces_delete(call: Call, name: KeyspaceName, force: Force = False) -> None:
     """Delete a keyspace and its shards.
 
     The default keyspace cannot be deleted; delete its shards instead.
@@ -496,5 +483,4 @@ async def keyspaces_delete(
     - `bus-kv keyspaces delete logs --force`
     """
     reply = await call.with_client(lambda db: db.delete_keyspace(name, force=force))
-    call.out.document(reply)
-    call.out.line(f"deleted keyspace {name}{_deleted_keys_text(reply)}")
+    call.out.result(reply, f"deleted keyspace {name}{_deleted_keys_text(reply)}")

@@ -54,8 +54,7 @@ app = typer.Typer(
 
 async def version(call: Call) -> None:
     """Print the version of bus_kv."""
-    call.out.document({"version": bus_kv.__version__})
-    call.out.line(f"bus-kv {bus_kv.__version__}")
+    call.out.result({"version": bus_kv.__version__}, f"bus-kv {bus_kv.__version__}")
 
 
 def _print_version(is_asked: bool) -> None:

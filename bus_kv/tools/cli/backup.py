@@ -11,9 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 from msgspec import Struct
@@ -23,8 +22,8 @@ from bus_kv.errors import BusKVError
 from bus_kv.protocol.codec import unshaped
 from bus_kv.runtime.clock import time_text
 from bus_kv.runtime.process import FAILED, OK
-from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, in_thread, is_confirmed, stop_on_sigterm
-from bus_kv.tools.cli.data import duration_ms
+from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, confirm, in_thread, stop_on_sigterm
+from bus_kv.tools.cli.data import duration, duration_ms
 from bus_kv.tools.cli.output import ids_text
 from bus_kv.tools.cli.progress import counting_bar
 
@@ -46,16 +45,6 @@ At = Annotated[
         help="the last backup up to a time (2026-03-01T14:05Z; local without a zone) or an age (2h), or a backup's id",
     ),
 ]
-
-
-class PastChanges(StrEnum):
-    NEW = "new"
-    ALL = "all"
-    NONE = "none"
-
-
-def _duration(help: str) -> Any:
-    return typer.Option(parser=duration_ms, metavar="DURATION", help=help)
 
 
 @contextmanager
@@ -96,18 +85,18 @@ async def backup_create(
     location: Location,
     keyspace: Keyspaces = None,
     full: Annotated[bool, typer.Option("--full", help="do not build on earlier backups")] = False,
-    every: Annotated[int | None, _duration("repeat at this interval until stopped")] = None,
-    keep: Annotated[int | None, _duration("delete the backups that are older than this")] = None,
+    every: Annotated[int | None, duration("repeat at this interval until stopped")] = None,
+    keep: Annotated[int | None, duration("delete the backups that are older than this")] = None,
     details: Annotated[
         bool, typer.Option("--details", help="save the request, transaction, trace and outcome of each change")
     ] = False,
     history: Annotated[
-        PastChanges,
+        Literal["new", "all", "none"],
         typer.Option(
             help="the past changes that a full backup saves: those since the last backup (new), "
             "in an empty folder also all that the nodes have (all), or none"
         ),
-    ] = PastChanges.NEW,
+    ] = "new",
 ) -> None:
     """Back up the cluster while it runs. This is also what `bus-kv backup FOLDER` does.
 
@@ -127,9 +116,9 @@ async def backup_create(
         raise UsageError("--every must be more than 0")
     task = stop_on_sigterm()
     with opened(location) as folder:
-        new_backup = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history.value)
+        new_backup = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history)
         with suppress(BackupError):  # the backup reports it, and --every must outlast it
-            if history is PastChanges.ALL and len(await in_thread(folder.ids)) > 0:
+            if history == "all" and len(await in_thread(folder.ids)) > 0:
                 call.out.warning(f"--history all has no effect, because {folder.name} has backups: use a new folder")
         if every is None:
             await _back_up(call, folder, new_backup, keyspace or [], full, keep)
@@ -215,7 +204,7 @@ async def backup_list(
     call: Call,
     location: Location,
     last: Annotated[int, typer.Option(min=1, help="number of backups")] = 20,
-    max_age: Annotated[int | None, _duration("fail if the newest backup is older")] = None,
+    max_age: Annotated[int | None, duration("fail if the newest backup is older")] = None,
 ) -> int:
     """List the newest backups in a folder. No cluster is needed.
 
@@ -313,9 +302,8 @@ async def restore(
             raise UsageError(f"--as needs one --keyspace of {ids_text(sources)}")
         names = {source: source if name is None else name for source in sources}
         taken = time_text(manifest.time_ms)
-        question = f"Replace all keys of {ids_text([*names.values()])} by those of {taken}?"
-        if replace and not yes and not is_confirmed(question):
-            raise CommandFailed("NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt")
+        if replace and not yes:
+            confirm(f"Replace all keys of {ids_text([*names.values()])} by those of {taken}?")
         stop_on_sigterm()
         started_s = time.monotonic()
         with counting_bar(call, "rows") as show:

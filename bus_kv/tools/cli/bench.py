@@ -17,8 +17,8 @@ from bus_kv.runtime.interpreter import is_optimized
 from bus_kv.tools.bench import cpu, ycsb
 from bus_kv.tools.bench.measure import Figures, Timing
 from bus_kv.tools.bench.sizing import measure_sizing
-from bus_kv.tools.bench.workloads import BenchPlan, Distribution, Setup, Workload, WorkloadFigures, measure_all
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
+from bus_kv.tools.bench.workloads import BenchPlan, Distribution, Setup, Workload, measure_all
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_errors, stop_on_sigterm
 from bus_kv.tools.cli.progress import phase_bar
 
 Callers = Annotated[int, typer.Option(min=1, max=4096, help="concurrent calls")]
@@ -113,7 +113,9 @@ async def bench(
             call.out.document({"settings": settings, "sizing": sizes})
             call.out.table([*sizes[0]], [[*row.values()] for row in sizes])
         else:
-            rows = await _measure(call, plan, setup)
+            async with _private_cluster(call, setup) as cluster:
+                own = plan.data(_new_prefix())
+                rows = await call.with_client(lambda db: measure_all(db, plan, own, setup.note, is_shared=not cluster))
             call.out.document({"settings": settings, "workloads": rows})
             call.out.table(["workload", "callers", "keys/s", *LATENCIES], [[r["workload"], *cells(r)] for r in rows])
 
@@ -124,20 +126,11 @@ def set_up(call: Call, data: Path, nodes: int) -> Iterator[Setup]:
     stop_on_sigterm()
     if not is_optimized():
         call.out.note("this Python was built without --enable-optimizations; an optimized build is 25-50% faster")
-    try:
+    with file_errors(f"--data {data} cannot be written"):
         # Child processes that are being killed may leave files behind.
         temporary = tempfile.TemporaryDirectory(".bus_kv", dir=data, ignore_cleanup_errors=True)
-    except OSError as error:
-        raise file_failure(f"--data {data} cannot be written", error) from None
     with temporary as folder:
         yield Setup(Path(folder).absolute(), nodes, call.out.note)
-
-
-async def _measure(call: Call, plan: BenchPlan, setup: Setup) -> list[WorkloadFigures]:
-    """Measure the cluster at --nats, or a private one."""
-    async with _private_cluster(call, setup) as cluster:
-        data = plan.data(_new_prefix())
-        return await call.with_client(lambda db: measure_all(db, plan, data, setup.note, is_shared=cluster is None))
 
 
 async def _ycsb(call: Call, setup: Setup, records: int, callers: int, timing: Timing) -> None:

@@ -14,11 +14,11 @@ import secrets
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -67,8 +67,13 @@ class UsageError(CommandFailed):
         super().__init__("USAGE", message, USAGE)
 
 
-def file_failure(what: str, error: OSError) -> CommandFailed:
-    return CommandFailed("FILE", f"{what}: {error.strerror or error}")
+@contextmanager
+def file_errors(what: str) -> Iterator[None]:
+    """Report an OSError of the block as a failure of the command."""
+    try:
+        yield
+    except OSError as error:
+        raise CommandFailed("FILE", f"{what}: {error.strerror or error}") from None
 
 
 def no_node_failure(options: ConnectOptions) -> CommandFailed:
@@ -113,10 +118,8 @@ class Call:
         """Connect to NATS, even if no node is running. Raises BusUnreachable without a NATS server."""
         db = Client(self.options, knobs or Knobs(), secrets.token_hex(8))
         await db.open(NATS_DEADLINE_S)
-        try:
+        async with db:
             yield db
-        finally:
-            await db.close()
 
     async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Send one request to the active coordinator and return the reply."""
@@ -139,20 +142,15 @@ def add_command(app: typer.Typer, name: str, body: Command, heading: str | None 
     app.command(name, rich_help_panel=heading)(invoke)
 
 
-def _shared() -> list[inspect.Parameter]:
-    """Return the common options as parameters for typer."""
+def _shared() -> Iterator[inspect.Parameter]:
+    """Yield the common options as parameters for typer."""
     as_json = Annotated[bool, typer.Option("--json", help="print one JSON document")]
-    config_help = "TOML file with the options below"
-    config = Annotated[Path | None, typer.Option(help=config_help, rich_help_panel=_PANEL)]
-    connection = {
-        name: Annotated[str | None, typer.Option(help=OPTIONS[name], rich_help_panel=_PANEL)] for name in OPTIONS
-    }
-    keyword = inspect.Parameter.KEYWORD_ONLY
-    return [
-        inspect.Parameter("json", keyword, default=False, annotation=as_json),
-        inspect.Parameter("config", keyword, default=None, annotation=config),
-        *(inspect.Parameter(n, keyword, default=None, annotation=a) for n, a in connection.items()),
-    ]
+    config = Annotated[Path | None, typer.Option(help="TOML file with the options below", rich_help_panel=_PANEL)]
+    parameter = partial(inspect.Parameter, kind=inspect.Parameter.KEYWORD_ONLY, default=None)
+    yield parameter("json", annotation=as_json, default=False)
+    yield parameter("config", annotation=config)
+    for name, help in OPTIONS.items():
+        yield parameter(name, annotation=Annotated[str | None, typer.Option(help=help, rich_help_panel=_PANEL)])
 
 
 def run(out: Output, work: Coroutine[Any, Any, int | None]) -> int:
@@ -186,13 +184,14 @@ def _fail(out: Output, code: str, reason: Exception | str, exit_code: int) -> in
     return exit_code
 
 
-def is_confirmed(question: str) -> bool:
-    """Prompt for yes or no. The prompt goes to stderr because a program may be reading stdout."""
+def confirm(question: str, refusal: str = "nothing was changed; use --yes to skip the prompt") -> None:
+    """Raise CommandFailed unless the user says yes. The prompt goes to stderr because a program may read stdout."""
     print(f"{question} [y/N]: ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
     if not answer.endswith("\n"):
         print(file=sys.stderr)
-    return answer.strip().lower() in ("y", "yes")
+    if answer.strip().lower() not in ("y", "yes"):
+        raise CommandFailed("NOT_CONFIRMED", refusal)
 
 
 def stop_on_sigterm() -> asyncio.Task[Any]:

@@ -8,9 +8,8 @@ import secrets
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -24,18 +23,22 @@ from bus_kv.protocol.replies import OperationOutcome, OperationResult
 from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.verbs import parse_request_id
 from bus_kv.runtime.process import FAILED, OK
-from bus_kv.tools.cli.command import Call, CommandFailed, file_failure
+from bus_kv.tools.cli.command import Call, CommandFailed, file_errors
 from bus_kv.tools.cli.output import show, version_text
 
 _TTL = re.compile(r"(\d+)(ms|s|m|h|d)")
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_OUTCOMES = {
+    "put": ("created", "replaced"),
+    "delete": ("was absent", "deleted"),
+    "purge": ("purged", "purged"),
+    "touch": ("is absent", "touched"),
+    "refresh": ("refreshed", "refreshed"),
+}
+"""What a write has done if its key was absent, and if it was found."""
 _REPEAT = "repeat the command with --request-id {} to learn the outcome"
 
-
-class Level(StrEnum):
-    ONE = "one"
-    QUORUM = "quorum"
-    ALL = "all"
+Level = Literal["one", "quorum", "all"]
 
 
 def duration_ms(text: str) -> int:
@@ -43,6 +46,11 @@ def duration_ms(text: str) -> int:
     if match is None:
         raise typer.BadParameter(f"{text!r} is not a duration like 500ms, 60s, 5m, 2h or 7d")
     return int(match[1]) * _UNIT_MS[match[2]]
+
+
+def duration(help: str, show_default: str | bool = True) -> Any:
+    """Return an option that takes a duration, and gives the command its milliseconds."""
+    return typer.Option(parser=duration_ms, metavar="DURATION", help=help, show_default=show_default)
 
 
 def _if_version(text: str) -> Body:
@@ -56,7 +64,7 @@ def _if_version(text: str) -> Body:
 
 
 Key = Annotated[str, typer.Argument(help="1 byte to 4 KiB", show_default=False)]
-Ttl = Annotated[Any, typer.Option(parser=duration_ms, metavar="DURATION", help="TTL: 500ms, 60s, 5m, 2h, 7d")]
+Ttl = Annotated[Any, duration("TTL: 500ms, 60s, 5m, 2h, 7d")]
 TtlMs = Annotated[int | None, typer.Option(min=1, help="TTL in milliseconds")]
 Keyspace = Annotated[str, typer.Option(help="keyspace name")]
 Consistency = Annotated[Level | None, typer.Option(help="consistency level (default: the keyspace's setting)")]
@@ -116,8 +124,7 @@ async def put(
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     fields = _fields(key, keyspace, consistency) | (if_version or {})
     fields |= given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
-    reply = await _write(call, "put", fields, request_id)
-    _print_receipt(call, "replaced" if reply["found"] else "created", reply)
+    await _write(call, "put", fields, request_id)
 
 
 async def delete(
@@ -134,8 +141,7 @@ async def delete(
     - `bus-kv delete apple --if-version 3,42`
     """
     fields = _fields(key, keyspace, consistency) | (if_version or {})
-    reply = await _write(call, "delete", fields, request_id)
-    _print_receipt(call, "deleted" if reply["found"] else "was absent", reply)
+    await _write(call, "delete", fields, request_id)
 
 
 async def purge(
@@ -153,8 +159,7 @@ async def purge(
     - `bus-kv purge users/42`
     """
     fields = _fields(key, keyspace, consistency) | (if_version or {})
-    reply = await _write(call, "purge", fields, request_id)
-    _print_receipt(call, "purged", reply)
+    await _write(call, "purge", fields, request_id)
 
 
 async def incr(
@@ -176,9 +181,7 @@ async def incr(
     - `bus-kv incr calls/alice --ttl 60s`
     """
     fields = _fields(key, keyspace, consistency) | given(by=str(by), ttl_ms=_ttl_ms(ttl, ttl_ms))
-    reply = await _write(call, "incr", fields, request_id)
-    call.out.document(reply)
-    call.out.line((reply["value"] or b"").decode())
+    await _write(call, "incr", fields, request_id)
 
 
 async def touch(
@@ -198,7 +201,6 @@ async def touch(
     """
     fields = _fields(key, keyspace, consistency) | {**Body(ttl_ms=_ttl_ms(ttl, ttl_ms))} | (if_version or {})
     reply = await _write(call, "touch", fields, request_id)
-    _print_receipt(call, "touched" if reply["found"] else "is absent", reply)
     return OK if reply["found"] else FAILED
 
 
@@ -218,7 +220,7 @@ async def refresh(
     fields = _fields(key, keyspace, consistency) | given(ttl_ms=_ttl_ms(ttl, ttl_ms)) | (if_version or {})
     if not fields.keys() >= {"ttl_ms", "if_version"}:
         raise MalformedRequest("a refresh needs --if-version and --ttl; `bus-kv get KEY --json` shows the version")
-    _print_receipt(call, "refreshed", await _write(call, "refresh", fields, None))
+    await _write(call, "refresh", fields, None)
 
 
 async def scan(
@@ -269,8 +271,16 @@ def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, obj
 
 
 async def _write(call: Call, verb: str, fields: dict[str, object], request_id: str | None) -> OperationResult:
+    """Send a write. Print what it has done, or else the value that it returns."""
     with _repeatable(request_id) as id:
-        return await call.with_client(lambda db: OPERATION[verb].send(db.call, fields | given(request_id=id)))
+        reply = await call.with_client(lambda db: OPERATION[verb].send(db.call, fields | given(request_id=id)))
+    if verb in _OUTCOMES:
+        version = version_text(reply["version"])
+        at = "" if version is None else f" at version {version} of shard {reply['shard']}"
+        call.out.result(reply, _OUTCOMES[verb][reply["found"]] + at)
+    else:
+        call.out.result(reply, (reply["value"] or b"").decode())
+    return reply
 
 
 @contextmanager
@@ -284,13 +294,6 @@ def _repeatable(request_id: str | None) -> Iterator[str]:
     except CommandFailed as error:  # no node has replied
         advice = f"a node that hangs may still execute it, so {_REPEAT.format(id)}"
         raise CommandFailed(error.code, f"{error}; {advice}", error.exit_code) from None
-
-
-def _print_receipt(call: Call, word: str, reply: OperationResult) -> None:
-    call.out.document(reply)
-    version = version_text(reply["version"])
-    at = "" if version is None else f" at version {version} of shard {reply['shard']}"
-    call.out.line(f"{word}{at}")
 
 
 # ---- batch ----
@@ -354,19 +357,14 @@ def _batch_row(operation: Body, result: OperationOutcome) -> list[object]:
     op, key = operation["op"], operation["key"]
     if "code" in result:
         return [op, key, f"{result['code']}: {result['message']}", None]
-    words = {"put": ("created", "replaced"), "delete": ("was absent", "deleted"), "touch": ("is absent", "touched")}
-    words["refresh"] = ("", "refreshed")
-    words["purge"] = ("purged", "purged")
-    outcome = words[op][result["found"]] if op in words else result.get("value", "is absent")
+    outcome = _OUTCOMES[op][result["found"]] if op in _OUTCOMES else result.get("value", "is absent")
     return [op, key, outcome, version_text(result.get("version"))]
 
 
 def _read_operations(file: str) -> list[Body]:
     """Read JSON lines or one JSON list. Only op and key are checked here; the node checks the other fields."""
-    try:
+    with file_errors(f"cannot read {file}"):
         text = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
-    except OSError as error:
-        raise file_failure(f"cannot read {file}", error) from None
     operations: list[Any] = []
     if text.lstrip().startswith(b"["):
         operations += decode_body(b'{"ops":' + text.strip() + b"}")[1]["ops"]

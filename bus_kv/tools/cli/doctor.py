@@ -29,7 +29,7 @@ from bus_kv.runtime.clock import time_text
 from bus_kv.runtime.nats_bus import reason_of
 from bus_kv.runtime.process import FAILED, OK, UNREACHABLE
 from bus_kv.tools.cli import zone_checks
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed, no_node_failure
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, confirm, no_node_failure
 from bus_kv.tools.cli.evidence import NO_COORDINATOR, NO_NODE, Evidence, Unanswered
 from bus_kv.tools.cli.finding import Finding
 from bus_kv.tools.cli.output import ids_text
@@ -71,11 +71,10 @@ async def doctor(
     - `bus-kv doctor --restore-map`
     """
     if restore_map:
-        if not yes and not is_confirmed(_QUESTION):
-            raise CommandFailed("NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt")
+        if not yes:
+            confirm(_QUESTION)
         reply = await call.admin("restore", {})
-        call.out.document(reply)
-        call.out.line(f"restored: map version {reply['map_version']} is in effect")
+        call.out.result(reply, f"restored: map version {reply['map_version']} is in effect")
         return OK
     async with call.client() as db, aclosing(Evidence(db)) as evidence:
         findings = await _examine(evidence)
@@ -104,12 +103,12 @@ async def _examine(evidence: Evidence) -> list[Finding]:
         try:
             async for found in check(evidence):
                 findings += found
+            return findings
         except Unanswered as error:
-            findings.append(Finding.not_checked(name, error.reason, error.advice))
+            reason, advice = error.reason, error.advice
         except Exception as error:  # such as a reply that this release cannot read
-            advice = "use the same release as the cluster; if this stays, report it as a bug"
-            findings.append(Finding.not_checked(name, reason_of(error), advice))
-        return findings
+            reason, advice = reason_of(error), "use the same release as the cluster; if this stays, report it as a bug"
+        return [*findings, Finding(name, False, f"not checked: {reason}", advice, unknown=True)]
 
     checks = {
         "nodes": _check_nodes,
@@ -170,7 +169,14 @@ async def _check_map(evidence: Evidence) -> AsyncIterator[list[Finding]]:
         yield [Finding("map", False, found, "bus-kv doctor --restore-map")]
     else:
         yield seen_by_node or [Finding("map", True, f"version {reply.map_version}")]
-        yield _shared_machine(reply.step_down_failure) + _recovered(reply.recovered)
+        if (failure := reply.step_down_failure) is not None:
+            found = f"its leader stays on a primary's machine, whose loss would pause writes for an election: {failure}"
+            advice = "check the permissions of the coordinators, and JetStream; they try again within five minutes"
+            yield [Finding("map", True, found, advice, warning=True)]
+        if reply.recovered:  # the groups that `bus-kv recover` restarted from a single replica
+            names = ", ".join([f"{id} in epoch {epoch}" for id, epoch in sorted(reply.recovered.items())])
+            advice = "if a lost disk returns, list its extra writes with bus-kv oplog --outcome rolled_back"
+            yield [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
         if missing := zone_checks.missing_map_replicas(reply.servers):
             yield missing
         elif not trouble:
@@ -185,7 +191,15 @@ async def _check_releases(evidence: Evidence) -> AsyncIterator[list[Finding]]:
 
 async def _check_service(evidence: Evidence) -> AsyncIterator[list[Finding]]:
     health = await evidence.health
-    yield [await _serving(evidence, health), *[_warning(text) for text in health.warnings], *_payload(health)]
+    yield [await _serving(evidence, health)]
+    for text in health.warnings:
+        if text.startswith(SUBSCRIPTIONS_WARNING):
+            advice = "for faster plain requests, raise max_subscriptions of the server, the account and the user node"
+            yield [Finding("subscriptions", True, text, advice)]
+        else:
+            yield [Finding("copies", True, text, _RESTORE_MIN_QUORUM)]
+    if found := "; ".join([text for text in health.reasons if text.startswith(PAYLOAD_REASON)]):
+        yield [Finding("payload", False, found, "give all NATS servers, accounts and users the same max_payload")]
 
 
 async def _check_keyspaces(evidence: Evidence) -> AsyncIterator[list[Finding]]:
@@ -195,7 +209,15 @@ async def _check_keyspaces(evidence: Evidence) -> AsyncIterator[list[Finding]]:
 
 
 async def _check_members(evidence: Evidence) -> AsyncIterator[list[Finding]]:
-    yield [_members(await evidence.stats, (await evidence.health).serving)]
+    stats, health = await evidence.stats, await evidence.health
+    if short := [group.id for group in stats.groups if group.under_replicated]:
+        found = f"{len(short)} of {stats.total_groups} groups are under-replicated: {', '.join(short[:10])}"
+        advice = "members are added automatically if enough nodes are up: see bus-kv groups list"
+        if not health.serving:
+            advice = "a group that has stopped gets no members: follow the advice for service first"
+        yield [Finding("members", False, found, advice)]
+    else:
+        yield [Finding("members", True, "every group is fully replicated")]
 
 
 async def _check_zones(evidence: Evidence) -> AsyncIterator[list[Finding]]:
@@ -210,19 +232,6 @@ async def _zoned_contacts(evidence: Evidence) -> list[NodeContact]:
     return [contact for contact in (await evidence.contacts).values() if contact.zone in zones]
 
 
-def _warning(text: str) -> Finding:
-    if not text.startswith(SUBSCRIPTIONS_WARNING):
-        return Finding("copies", True, text, _RESTORE_MIN_QUORUM)
-    advice = "for faster plain requests, raise max_subscriptions of the server, the account and the user node"
-    return Finding("subscriptions", True, text, advice)
-
-
-def _payload(health: Health) -> list[Finding]:
-    found = "; ".join([text for text in health.reasons if text.startswith(PAYLOAD_REASON)])
-    advice = "give all NATS servers, accounts and users the same max_payload"
-    return [Finding("payload", False, found, advice)] if found else []
-
-
 def _nodes(stats: ClusterStats) -> Finding:
     troubles = [f"{node.id} {node.trouble}" for node in stats.nodes if node.trouble]
     drains = [n for n in stats.nodes if n.state in ("draining", "drained")]
@@ -233,23 +242,6 @@ def _nodes(stats: ClusterStats) -> Finding:
     special = [advice for words, advice in _NODE_ADVICE.items() if any(words in trouble for trouble in troubles)]
     advice = "; ".join(special) or "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
-
-
-def _shared_machine(failure: str | None) -> list[Finding]:
-    if failure is None:
-        return []
-    found = f"its leader stays on a primary's machine, whose loss would pause writes for an election: {failure}"
-    advice = "check the permissions of the coordinators, and JetStream; they try again within five minutes"
-    return [Finding("map", True, found, advice, warning=True)]
-
-
-def _recovered(groups: dict[str, int]) -> list[Finding]:
-    """Report the groups that `bus-kv recover` restarted from a single replica."""
-    if not groups:
-        return []
-    names = ", ".join([f"{id} in epoch {epoch}" for id, epoch in sorted(groups.items())])
-    advice = "if a lost disk returns, list its extra writes with bus-kv oplog --outcome rolled_back"
-    return [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
 
 
 async def _serving(evidence: Evidence, health: Health) -> Finding:
@@ -320,18 +312,6 @@ def _has_gap(shards: list[PublicShard]) -> bool:
     return [b"", *[s.end for s in shards]] != [*[s.start for s in shards], None]
 
 
-def _members(stats: ClusterStats, is_serving: bool) -> Finding:
-    short = [group for group in stats.groups if group.under_replicated]
-    if not short:
-        return Finding("members", True, "every group is fully replicated")
-    names = ", ".join(group.id for group in short[:10])
-    found = f"{len(short)} of {stats.total_groups} groups are under-replicated: {names}"
-    advice = "members are added automatically if enough nodes are up: see bus-kv groups list"
-    if not is_serving:
-        advice = "a group that has stopped gets no members: follow the advice for service first"
-    return Finding("members", False, found, advice)
-
-
 def _moves(map: PublicMap) -> list[Finding]:
     moving = [shard.id for shard in map.shards if shard.to is not None]
     found = f"moving to another group: {ids_text(moving)}"
@@ -385,8 +365,8 @@ async def recover(
             raise CommandFailed("PRECONDITION_FAILED", "no group can be recovered; nothing was changed")
         call.out.line("To recover the groups that have a replica in a script, use:")
         call.out.line(f"bus-kv recover --plan {plan} --lost {','.join(names)}")
-        if not is_confirmed(f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"):
-            raise CommandFailed("NOT_CONFIRMED", "nothing was changed")
+        question = f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"
+        confirm(question, "nothing was changed")
     else:
         names = lost.split(",")
     reply = shaped(await call.admin("recover", {"plan": plan, "lost": names}), RecoveryResult)

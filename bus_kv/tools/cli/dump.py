@@ -24,7 +24,7 @@ from bus_kv.protocol.requests import given
 from bus_kv.protocol.settings import KeyspaceLimits, KeyspaceSettings
 from bus_kv.protocol.shard_map import Keyspace
 from bus_kv.tools.cli import backup
-from bus_kv.tools.cli.command import PATIENT, Call, UsageError, file_failure, in_thread, stop_on_sigterm
+from bus_kv.tools.cli.command import PATIENT, Call, UsageError, file_errors, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.progress import counting_bar
 from bus_kv.tools.load.dump import Contents, DumpedKeyspace, DumpRow, DumpWriter, whole_file
 from bus_kv.tools.load.rows import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX
@@ -56,13 +56,8 @@ async def dump(
     stop_on_sigterm()
     started_s = perf_counter()
     with _opened(output) as writer:
-
-        async def from_cluster(db: Client) -> None:
-            contents = await _contents(db, keyspace)
-            await write_dump(call, writer, contents, _scanned(db, [*contents.keyspaces]))
-
         if source is None:
-            await call.with_client(from_cluster, PATIENT)
+            await call.with_client(lambda db: _from_cluster(call, writer, db, keyspace or []), PATIENT)
         else:
             await _from_backup(call, writer, source, at, keyspace or [])
     rows, seconds = writer.rows, perf_counter() - started_s
@@ -76,11 +71,8 @@ def _opened(output: Path | None) -> Iterator[DumpWriter]:
     if output is None or str(output) == "-":
         yield DumpWriter(sys.stdout.fileno())
         return
-    try:
-        with whole_file(output) as descriptor:
-            yield DumpWriter(descriptor)
-    except OSError as error:
-        raise file_failure(f"cannot write {output}", error) from None
+    with file_errors(f"cannot write {output}"), whole_file(output) as descriptor:
+        yield DumpWriter(descriptor)
 
 
 async def write_dump(call: Call, writer: DumpWriter, contents: Contents, rows: AsyncIterable[DumpRow]) -> None:
@@ -120,29 +112,28 @@ async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | 
         await write_dump(call, writer, Contents(keyspaces, estimate), rows())
 
 
-async def _contents(db: Client, names: list[str] | None) -> Contents:
+async def _from_cluster(call: Call, writer: DumpWriter, db: Client, names: list[str]) -> None:
+    async def rows() -> AsyncIterator[DumpRow]:
+        for name in keyspaces:
+            # The keyspace's own level may be ONE, at which a replica can lack acknowledged writes.
+            async for page in pages(db.call, SCAN, given(keyspace=name, consistency="quorum"), None, SCAN_LIMIT_MAX):
+                for item in page["items"]:
+                    yield DumpRow(name, item["key"], item["value"], item["version"], item.get("expires_at"))
+
     map = await db.map()
     shards = Counter(shard.keyspace for shard in map.shards)
-    keyspaces = {}
+    keyspaces: dict[str, DumpedKeyspace] = {}
     for name in names or map.visible_keyspaces:
         if name not in map.keyspaces:
             raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
         keyspaces[name] = _dumped(map.keyspaces[name], shards[name])
     wanted = {shard.id for shard in map.shards if shard.keyspace in keyspaces}
     estimate = sum(shard.keys or 0 for shard in (await db.stats()).shards if shard.id in wanted)
-    return Contents(keyspaces, estimate or None)
+    await write_dump(call, writer, Contents(keyspaces, estimate or None), rows())
 
 
 def _dumped(keyspace: KeyspaceSettings, shards: int) -> DumpedKeyspace:
     return DumpedKeyspace(**keyspace.settings(), shards=shards if keyspace.policy == "hash" else None)
-
-
-async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
-    for name in keyspaces:
-        # The keyspace's own level may be ONE, at which a replica can lack acknowledged writes.
-        async for page in pages(db.call, SCAN, given(keyspace=name, consistency="quorum"), None, SCAN_LIMIT_MAX):
-            for item in page["items"]:
-                yield DumpRow(name, item["key"], item["value"], item["version"], item.get("expires_at"))
 
 
 async def create_keyspaces(

@@ -8,9 +8,8 @@ import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from enum import StrEnum
 from tempfile import SpooledTemporaryFile
-from typing import IO, Any, TextIO
+from typing import IO, Any, Literal, TextIO
 
 from bus_kv.client.results import Rows
 from bus_kv.tools.cli.command import CommandFailed
@@ -22,12 +21,7 @@ ROW_GROUP_BYTES = 64 << 20
 SPOOLED_BYTES = 256 << 20
 """A larger output waits in a temporary file."""
 
-
-class OutputFormat(StrEnum):
-    TABLE = "table"
-    JSON = "json"
-    CSV = "csv"
-    PARQUET = "parquet"
+OutputFormat = Literal["table", "json", "csv", "parquet"]
 
 
 def write_table(found: Rows) -> None:

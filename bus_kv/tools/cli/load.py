@@ -18,7 +18,7 @@ import typer
 
 from bus_kv.client.client import Client
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
+from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, file_errors, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import Consistency
 from bus_kv.tools.cli.dump import adopt_limits, create_keyspaces
 from bus_kv.tools.cli.load_bucket import BucketCopy, Destination, ExtraKeys
@@ -90,12 +90,14 @@ async def load(
     - `bus-kv load --from-bucket sessions --keyspace sessions --follow`
     """
     shape = Shape(key_column, value_column, json_value)
-    level = consistency and str(consistency)
     if from_bucket is not None:
         if file or format or progress or restart or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
-        where: Destination = {"keyspace": keyspace or "default", "consistency": level}
-        await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where)
+        where: Destination = {"keyspace": keyspace or "default", "consistency": consistency}
+        if not re.fullmatch(r"[A-Za-z0-9_-]+", from_bucket):
+            raise UsageError(f"{from_bucket!r} is not the name of a bucket; see `nats kv ls`")
+        options = ConnectOptions.load(config=bucket_config, env={}, flags={}) if bucket_config else call.options
+        await _load_bucket(call, BucketCopy(call, Bucket(options, from_bucket), follow, skip_bad, extra_keys, where))
         return
     if follow or bucket_config or extra_keys:
         raise UsageError("--follow, --extra-keys and --bucket-config need --from-bucket")
@@ -106,11 +108,11 @@ async def load(
         raise typer.BadParameter(f"cannot infer the format of {file}: use --format")
     source = "stdin" if file == "-" else file
     with _opened(file) as stream:
-        settings = {"format": str(kind), **vars(shape), "keyspace": keyspace, "consistency": level}
+        settings = {"format": str(kind), **vars(shape), "keyspace": keyspace, "consistency": consistency}
         saved = _progress_file(call, file, stream, progress, settings)
         if restart and saved is not None:
             saved.remove()
-        loader = _Loader(call, stream, kind, shape, skip_bad, saved, keyspace, level)
+        loader = _Loader(call, stream, kind, shape, skip_bad, saved, keyspace, consistency)
         try:
             await call.with_client(loader.run, PATIENT)
         except BadRow as error:
@@ -134,36 +136,22 @@ async def load(
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
 
 
-async def _load_bucket(
-    call: Call,
-    name: str,
-    config: Path | None,
-    follow: bool,
-    skip_bad: bool,
-    extra_keys: ExtraKeys | None,
-    where: Destination,
-) -> None:
-    if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
-        raise UsageError(f"{name!r} is not the name of a bucket; see `nats kv ls`")
-    options = ConnectOptions.load(config=config, env={}, flags={}) if config else call.options
+async def _load_bucket(call: Call, copy: BucketCopy) -> None:
     stop_on_sigterm()
-    async with Bucket(options, name) as bucket:
-        copy = BucketCopy(call, bucket, follow, skip_bad, extra_keys, where)
+    async with copy.bucket:
         await call.with_client(copy.run, PATIENT)
     counts = {"rows": copy.rows, "deleted": copy.deleted, "bad": copy.bad}
     skipped = f", skipped {copy.bad:,} bad rows" if copy.bad else ""
     if skipped and not copy.rows:
-        raise CommandFailed("BAD_ROW", f"bucket {name}: loaded no row{skipped}; change the entries")
+        raise CommandFailed("BAD_ROW", f"bucket {copy.bucket.name}: loaded no row{skipped}; change the entries")
     call.out.document({**counts, "seconds": round(copy.seconds, 3)})
     call.out.line(f"loaded {copy.rows:,} rows and {copy.deleted:,} deletes in {copy.seconds:,.1f} s{skipped}")
 
 
 @contextlib.contextmanager
 def _opened(file: str) -> Iterator[BinaryIO]:
-    try:
+    with file_errors(f"cannot read {file}"):
         stream = open(0, "rb", closefd=False) if file == "-" else open(file, "rb")  # noqa: SIM115
-    except OSError as error:
-        raise file_failure(f"cannot read {file}", error) from None
     try:
         yield stream
     finally:
@@ -215,7 +203,9 @@ class _Loader:
         shape = replace(self.shape, value_bytes_max=(await db.health()).value_bytes_max)
         file: RowFile
         dump, limits = None, {}
-        self._read_progress()
+        if self.saved is not None:
+            with file_errors(f"cannot write {self.saved.path} (see --progress)"):
+                self.done = self.saved.read() or self.done
         if self.kind is FileFormat.JSONL and shape.is_plain:
             file = dump = await self._read(lambda: DumpReader(self.stream))
             if dump.contents is not None:
@@ -267,18 +257,10 @@ class _Loader:
     def rows_per_s(self) -> float:
         return self.rows / max(self.seconds, 1e-9)
 
-    def _read_progress(self) -> None:
-        if self.saved is None:
-            return
-        try:
-            self.done = self.saved.read() or self.done
-        except OSError as error:
-            raise file_failure(f"cannot write {self.saved.path} (see --progress)", error) from None
-
     async def _resume(self, db: Client, unit: str) -> None:
         if self.saved is None:
             return
-        try:
+        with file_errors(f"cannot write {self.saved.path} (see --progress)"):
             for name in sorted(self.done.keyspaces):
                 # The keyspace or the whole cluster may have been replaced since the last run.
                 if not [e async for e in db.scan(keyspace=name, consistency="quorum", limit=1)]:
@@ -287,8 +269,6 @@ class _Loader:
                     break
             # Fail before loading anything if the progress file is not writable.
             self.saved.write(self.done)
-        except OSError as error:
-            raise file_failure(f"cannot write {self.saved.path} (see --progress)", error) from None
         self.rows_before = self.done.rows
         if self.done.position.line:
             self.call.out.note(
@@ -346,10 +326,8 @@ class _Loader:
         keyspaces = self.done.keyspaces | ({self._keyspace_of(chunk)} if chunk.rows else set())
         self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired, keyspaces, self.done.awaiting_limits)
         if self.saved is not None:
-            try:
+            with file_errors(f"cannot write {self.saved.path}"):
                 self.saved.write(self.done)
-            except OSError as error:
-                raise file_failure(f"cannot write {self.saved.path}", error) from None
         advance()
 
 

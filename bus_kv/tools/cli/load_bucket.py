@@ -11,10 +11,9 @@ import asyncio
 import signal
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from enum import StrEnum
 from functools import partial
 from time import perf_counter, time
-from typing import TypedDict, TypeVar
+from typing import Literal, TypedDict, TypeVar
 
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, RequestError
@@ -39,10 +38,7 @@ KEYS_MIN = 100_000
 EXPIRY_LAG_MS = 5000
 """The copy of a key expires a little later than the key. A key with less time left does not count as extra."""
 
-
-class ExtraKeys(StrEnum):
-    DELETE = "delete"
-    KEEP = "keep"
+ExtraKeys = Literal["delete", "keep"]
 
 
 class Destination(TypedDict):
@@ -76,13 +72,9 @@ class BucketCopy:
             while not self.bucket.is_caught_up:
                 count += await self._copy_chunk(db)
                 self.seconds = perf_counter() - started_s
-                bar.update(
-                    bar.task_ids[0],
-                    completed=count,
-                    total=count + self.bucket.pending,
-                    description=f"{self.rows:,} rows, {self.rows / self.seconds:,.0f} rows/s",
-                )
-        if self.extra_keys is not ExtraKeys.KEEP:  # or the limits would apply to the keys of other programs
+                speed = f"{self.rows:,} rows, {self.rows / self.seconds:,.0f} rows/s"
+                bar.update(bar.task_ids[0], completed=count, total=count + self.bucket.pending, description=speed)
+        if self.extra_keys != "keep":  # or the limits would apply to the keys of other programs
             await self._with_retries(lambda: adopt_limits(self.call, db, self.where["keyspace"], self.bucket.limits))
         if self.follow:
             await self._follow(db, started_s)
@@ -122,7 +114,7 @@ class BucketCopy:
         name, keyspace = self.bucket.name, self.where["keyspace"]
         scan = partial(db.scan, keyspace=keyspace, consistency="quorum", keys_only=True)
         # The scan also fails early without the keyspace, even if the bucket is empty.
-        if not [entry async for entry in scan(limit=1)] or self.extra_keys is ExtraKeys.KEEP:
+        if not [entry async for entry in scan(limit=1)] or self.extra_keys == "keep":
             return
         keys, extra = await self.bucket.keys(), []
         async for entry in scan():
@@ -172,7 +164,12 @@ class BucketCopy:
                 check_keys([key])
                 check_values([change.value or b""], db.sizes.value)
             except RequestError as error:
-                self._skip(key, error)
+                problem = f"key {show(key)}: {error.message}"
+                if not self.skip_bad:
+                    advice = "change the entry, or use --skip-bad"
+                    raise CommandFailed("BAD_ROW", f"bucket {self.bucket.name}: {problem}; {advice}") from None
+                self.bad += 1
+                self.call.out.warning(f"skipped {problem}")
                 del newest[key]
         deleted = await self._with_retries(lambda: self._write(db, [*newest.values()]))
         self.rows += len(newest) - deleted
@@ -181,13 +178,6 @@ class BucketCopy:
             self._keys.difference_update(newest)
             self._keys.update(key for key, change in newest.items() if change.value is not None)
         return len(changes)
-
-    def _skip(self, key: bytes, error: BusKVError) -> None:
-        problem = f"key {show(key)}: {error.message}"
-        if not self.skip_bad:
-            raise CommandFailed("BAD_ROW", f"bucket {self.bucket.name}: {problem}; change the entry, or use --skip-bad")
-        self.bad += 1
-        self.call.out.warning(f"skipped {problem}")
 
     async def _write(self, db: Client, changes: list[BucketChange]) -> int:
         """Apply changes of distinct keys. Return the number of deletes among them."""

@@ -25,7 +25,7 @@ from bus_kv.errors import LockLost, LockTimeout
 from bus_kv.runtime.clock import UPTIME_CLOCK
 from bus_kv.tools.cli import lock_guard
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, in_thread
-from bus_kv.tools.cli.data import Keyspace, duration_ms
+from bus_kv.tools.cli.data import Keyspace, duration
 from bus_kv.tools.cli.lock_guard import FORWARDED, GuardOptions, Inheritance, ProcessTree, restore_locale
 
 BUSY, LOST, NOT_EXECUTABLE, NOT_FOUND = 75, 76, 126, 127
@@ -51,16 +51,8 @@ def lock(
     call: Call,
     name: Annotated[str, typer.Argument(help="the name of the lock", show_default=False)],
     command: Annotated[list[str], typer.Argument(help="a program and its arguments, after --", show_default=False)],
-    ttl: Annotated[
-        int | None,
-        typer.Option(
-            parser=duration_ms, metavar="DURATION", help="a dead holder keeps the lock this long", show_default="30s"
-        ),
-    ] = None,
-    timeout: Annotated[
-        int | None,
-        typer.Option(parser=duration_ms, metavar="DURATION", help="wait at most this long", show_default="no limit"),
-    ] = None,
+    ttl: Annotated[int | None, duration("a dead holder keeps the lock this long", show_default="30s")] = None,
+    timeout: Annotated[int | None, duration("wait at most this long", show_default="no limit")] = None,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="give up at once if the lock is busy")] = False,
     busy_status: Annotated[
         int, typer.Option(min=0, max=255, help="the exit status for a busy lock; 0 is silent")

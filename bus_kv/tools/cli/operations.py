@@ -54,9 +54,7 @@ async def operations_show(
         raise CommandFailed(
             "OPERATION_UNKNOWN", f"no operation {id!r} is in progress or ended recently; see `bus-kv operations list`"
         )
-    call.out.document(found[0])
-    for line in _phase_lines(shaped(found[0], OperationRecord)):
-        call.out.line(line)
+    call.out.result(found[0], *_phase_lines(shaped(found[0], OperationRecord)))
 
 
 def _phase_lines(operation: OperationRecord) -> Iterator[str]:
@@ -83,8 +81,7 @@ async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
     - `bus-kv operations cancel g1`
     """
     reply = await call.admin("cancel", {"shard": shard})
-    call.out.document(reply)
-    call.out.line(f"{whole_group(reply['id'], reply['group'])} stays as it is")
+    call.out.result(reply, f"{whole_group(reply['id'], reply['group'])} stays as it is")
 
 
 async def explain_failover(

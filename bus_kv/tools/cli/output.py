@@ -28,6 +28,11 @@ class Output:
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
 
+    def result(self, document: Any, *lines: str) -> None:
+        """Print a document in JSON mode, or else the lines."""
+        self.document(document)
+        self.line("\n".join(lines))
+
     def document(self, value: Any) -> None:
         """Print a document in JSON mode. Bytes become text, or base64 under `<name>_b64`."""
         if self.as_json:

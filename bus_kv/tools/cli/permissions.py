@@ -88,9 +88,8 @@ async def permissions(
                 f"{team} {_uses(keyspace, read_only)}; the Python client and the command line connect with "
                 f"--inbox-prefix {keyspace_inbox(options.inbox_prefix, keyspace, team)}"
             )
-        call.out.document({"imports": imports._asdict()})
         body = _nsc_imports(account, team, imports) if nsc else _imports(account, imports)
-        call.out.line("\n".join([f"# {comment}", *body]))
+        call.out.result({"imports": imports._asdict()}, f"# {comment}", *body)
         return
     rights, comments = rights_of(options), {**ROLES}
     if keyspace is not None:
@@ -102,14 +101,13 @@ async def permissions(
         rights[user] = keyspace_rights(replace(options, inbox_prefix=inbox), keyspace, read_only)
         comments[user] = f"{_uses(keyspace, read_only)}; connects with --inbox-prefix {inbox}"
     users = [{"user": name, **own} for name, own in rights.items()]
-    call.out.document({"users": users, **({"exports": exports._asdict()} if account else {})})
     if account is None:
         lines = ["authorization { users: [", *_users(rights, comments), "] }"]
     elif nsc:
         lines = [*_nsc_account(account, rights, exports)]
     else:
         lines = [*_account(account, _users(rights, comments), exports)]
-    call.out.line("\n".join(lines))
+    call.out.result({"users": users, **({"exports": exports._asdict()} if account else {})}, *lines)
 
 
 def _uses(keyspace: str, is_read_only: bool) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import typer
 
@@ -22,7 +22,7 @@ from bus_kv.protocol.watch import FROM_BEGINNING
 from bus_kv.runtime.clock import Clock, time_text
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
-from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
+from bus_kv.tools.cli.data import Key, Keyspace, duration, up_to
 from bus_kv.tools.cli.output import bytes_text, version_text
 from bus_kv.tools.cli.watch import RETRY_FOR_S, next_changes
 
@@ -86,9 +86,7 @@ async def oplog(
     outcome: Annotated[
         str | None, typer.Option(help="filter by outcome: created, replaced, deleted, absent, rolled_back")
     ] = None,
-    since: Annotated[
-        Any, typer.Option(parser=duration_ms, metavar="DURATION", help="maximum age: 60s, 10m, 2h")
-    ] = None,
+    since: Annotated[int | None, duration("maximum age: 60s, 10m, 2h")] = None,
     follow: Annotated[bool, typer.Option("--follow", help="keep printing new operations")] = False,
 ) -> None:
     """List the most recent operations of the whole cluster, newest last.
@@ -133,13 +131,8 @@ def literal(value: str | bytes | int | datetime) -> str:
 
 def conditions(key: str | None, op: str | None, outcome: str | None, since_ms: int | None, now_ms: int) -> list[str]:
     """Translate --key, --op, --outcome and --since into SQL conditions."""
-    found = []
-    if key is not None:
-        found.append(f"key = {literal(os.fsencode(key))}")
-    if op is not None:
-        found.append(f"op = {literal(op)}")
-    if outcome is not None:
-        found.append(f"outcome = {literal(outcome)}")
+    wanted = {"key": None if key is None else os.fsencode(key), "op": op, "outcome": outcome}
+    found = [f"{column} = {literal(value)}" for column, value in wanted.items() if value is not None]
     if since_ms is not None:
         since = datetime.fromtimestamp(max(now_ms - since_ms, 0) / 1000, UTC)
         found.append(f"time >= {literal(since)}")
@@ -168,12 +161,10 @@ async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: d
     seen = {(row.epoch, row.seq) for row in rows}
 
     def show_row(row: OplogRow) -> None:
-        call.out.document(row._asdict())
-        call.out.line("  ".join("-" if cell is None else cell for cell in shown(row)))
+        call.out.result(row._asdict(), "  ".join("-" if cell is None else cell for cell in shown(row)))
 
     async def follow_keyspace(name: str) -> None:
-        changes = watches[name] if name in watches else watch(keyspace=name, since=FROM_BEGINNING)
-        watches.pop(name, None)
+        changes = watches.pop(name) if name in watches else watch(keyspace=name, since=FROM_BEGINNING)
         while True:
             try:
                 received = await next_changes(call, changes)

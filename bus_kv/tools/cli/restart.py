@@ -47,8 +47,7 @@ async def nodes_wait(
     - `bus-kv nodes wait n2 --timeout 60`
     """
     await until_ready(call, timeout_s, node)
-    call.out.document({"ready": True})
-    call.out.line(f"node {node} is ready" if node else "all nodes are ready")
+    call.out.result({"ready": True}, f"node {node} is ready" if node else "all nodes are ready")
 
 
 async def until_ready(call: Call, timeout_s: float, node: str | None = None, coordinators: int = 1) -> None:

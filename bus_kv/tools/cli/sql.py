@@ -35,7 +35,7 @@ INTERRUPTS = 20
 async def sql(
     call: Call,
     query: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
-    format: Annotated[OutputFormat, typer.Option(help="output format")] = OutputFormat.TABLE,
+    format: Annotated[OutputFormat, typer.Option(help="output format")] = "table",
     keyspace: Annotated[str | None, typer.Option(help="see only this keyspace")] = None,
     param: Annotated[
         list[str] | None, typer.Option(metavar="NAME=TEXT", help="text for $NAME; the first ? has the name 1")
@@ -82,21 +82,21 @@ async def sql(
     - `bus-kv sql - --format csv < report.sql`
     - `bus-kv sql --from s3://bucket/bus_kv --at 2h "SELECT count(*) FROM kv"`
     """
-    if call.out.as_json and format not in (OutputFormat.TABLE, OutputFormat.JSON):
+    if call.out.as_json and format not in ("table", "json"):
         raise UsageError(f"--json and --format {format} cannot be combined")
-    if format is OutputFormat.PARQUET and sys.stdout.isatty():
+    if format == "parquet" and sys.stdout.isatty():
         raise UsageError("Parquet is binary: redirect the output, as in > result.parquet")
     if source is None and (at or since):
         raise UsageError(f"--{'at' if at else 'since'} chooses a backup, so it needs --from")
     values = _parameters(param or [], parameters)
-    call.out.as_json |= format is OutputFormat.JSON
+    call.out.as_json |= format == "json"
     try:
         text = sys.stdin.buffer.read().decode() if query == "-" else query
     except UnicodeDecodeError:
         raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
     if source is not None:
         await _over_backups(call, source, at, since, keyspace, text, values, format)
-    elif format is OutputFormat.PARQUET:
+    elif format == "parquet":
         table = await call.with_client(lambda db: db.sql_arrow(text, values, keyspace=keyspace))
         with whole_output() as sink:
             write_parquet(sink, table.to_reader())
@@ -107,7 +107,7 @@ async def sql(
 def _show(call: Call, found: Rows, format: OutputFormat) -> None:
     if call.out.as_json:
         call.out.document({"columns": found.columns, "rows": found.rows})
-    elif format is OutputFormat.CSV:
+    elif format == "csv":
         write_csv(sys.stdout, found.columns, found.rows)
     else:
         write_table(found)
@@ -161,10 +161,10 @@ async def _over_backups(
 
 def _collect(result: QueryResult, format: OutputFormat, sink: IO[bytes]) -> Rows | None:
     """Stream CSV and Parquet into the sink. Return the rows for the other formats."""
-    if format is OutputFormat.PARQUET:
+    if format == "parquet":
         write_parquet(sink, result.batches(BATCH_ROWS))
         return None
-    if format is OutputFormat.CSV:
+    if format == "csv":
         text = io.TextIOWrapper(sink, "utf-8", newline="")
         write_csv(text, result.columns, result.rows())
         text.detach()

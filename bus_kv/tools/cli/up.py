@@ -197,12 +197,11 @@ async def _trace_examples(cluster: LocalCluster) -> None:
 def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str, is_autoscaled: bool) -> None:
     """Print example commands with the options that this cluster needs."""
     url, root = _server_urls(cluster)[0], cluster.connection.root
-    flags = "" if url == DEFAULT_URL else f" --nats {url}"
-    flags += "" if root == "bkv" else f" --root {root}"
+    root_flag = "" if root == "bkv" else f" --root {root}"
+    flags = ("" if url == DEFAULT_URL else f" --nats {url}") + root_flag
     server = "" if url == DEFAULT_URL else f" -s {url}"
     call.out.line("\nTry in another terminal:")
-    path = _path_of_programs()
-    if path:
+    if path := _path_of_programs():
         call.out.line(f'  export PATH="{path}:$PATH"')
     if jaeger_url:
         call.out.line(f"  export {ENDPOINT[0]}={ENDPOINT[1]}")
@@ -215,11 +214,10 @@ def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str, is_autoscaled: 
     if isinstance(cluster, RegionalCluster):
         first, second, _ = cluster.regions
         call.out.line(f"  bus-kv links cut {first}{flags}")
-        there = f" --nats {_regions(cluster)[second]}" + ("" if root == "bkv" else f" --root {root}")
-        call.out.line(f"  bus-kv put pear fruit{there}")
+        call.out.line(f"  bus-kv put pear fruit --nats {_regions(cluster)[second]}{root_flag}")
         call.out.line(f"  bus-kv links mend{flags}")
     if is_autoscaled:
-        call.out.line(f"  bus-kv bench put --seconds 60 --nats {url}" + ("" if root == "bkv" else f" --root {root}"))
+        call.out.line(f"  bus-kv bench put --seconds 60 --nats {url}{root_flag}")
     call.out.line("\nPress Ctrl-C to stop. The data is kept.")
 
 

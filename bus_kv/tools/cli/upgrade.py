@@ -86,9 +86,8 @@ async def upgrade_finish(call: Call) -> None:
     - `bus-kv upgrade finish`
     """
     status = shaped(await call.admin("upgrade", {"finish": True}), UpgradeStatus)
-    call.out.document(status)
     what = "finished" if status.format > status.former else "nothing to finish"
-    call.out.line(f"{what}: {summary_of(status).found}")
+    call.out.result(status, f"{what}: {summary_of(status).found}")
 
 
 async def upgrade_locks(
@@ -112,8 +111,7 @@ async def upgrade_locks(
         return deleted + await _delete_counters(db, keyspace, page)
 
     deleted = await call.with_client(delete_all, PATIENT)
-    call.out.document({"deleted": deleted})
-    call.out.line(f"deleted {deleted:,} keys")
+    call.out.result({"deleted": deleted}, f"deleted {deleted:,} keys")
 
 
 async def _delete_counters(db: Client, keyspace: str, entries: list[Entry]) -> int:

@@ -19,7 +19,6 @@ from bus_kv.tools.load.files import Lines, Position, Record, RowsError, json_cel
 
 _FIRST, _LAST = "bus_kv_dump", "bus_kv_dump_end"
 _FORMAT = 1
-_FIRST_LINE = msgspec.json.encode({_FIRST: _FORMAT}) + b"\n"
 _HEAD_LINES = 2
 _TAIL_BYTES = 256
 _LINE_BYTES_MAX = 6 * (64 << 20)
@@ -59,26 +58,23 @@ class DumpWriter:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         self.rows = 0
-        self._put(_FIRST_LINE)
+        self._put([{_FIRST: _FORMAT}])
 
     def begin(self, contents: Contents) -> None:
-        self._put(_lines([contents]))
+        self._put([contents])
 
     def write(self, rows: Sequence[DumpRow]) -> None:
-        self._put(_lines([*map(_fields, rows)]))
+        self._put([*map(_fields, rows)])
         self.rows += len(rows)
 
     def end(self) -> None:
-        self._put(_lines([{_LAST: {"rows": self.rows}}]))
+        self._put([{_LAST: {"rows": self.rows}}])
 
-    def _put(self, data: bytes) -> None:
+    def _put(self, lines: Sequence[object]) -> None:
         # Unbuffered, because the lock of a buffer would block the exit while a thread waits for a full pipe.
-        rest = memoryview(data)
+        rest = memoryview(msgspec.json.Encoder().encode_lines(lines))
         while rest:
             rest = rest[os.write(self.descriptor, rest) :]
-
-
-_lines = msgspec.json.Encoder().encode_lines
 
 
 def _fields(row: DumpRow) -> dict[str, object]:
