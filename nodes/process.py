@@ -41,7 +41,7 @@ from nodes.groups.handoff import lacks_detached_range
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
 from nodes.node import NodeMachine
-from nodes.storage.log import DiskError, NodeLog
+from nodes.storage.log import START_EMPTY, DiskError, NodeLog
 from nodes.storage.space import SpaceMeter
 from nodes.storage.state.file import STATE_NAME, set_aside
 from nodes.storage.state.store import StateStore
@@ -53,7 +53,6 @@ log = logging.getLogger("bus_kv.node")
 DRAIN_S = 5.0
 RELAYS_END_S = 0.25
 """Time for the followers to learn that this node takes no more relays. One that came too late would get no reply."""
-START_EMPTY = "move the data directory away and start the node with an empty one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +85,7 @@ class NodeProcess:
         self._options, self._log, self._state, self._space = options, node_log, state, space
         self._subjects = Subjects(options.connection.root)
         self._clock = Clock()
+        self._store_timeout_s = options.knobs.store_timeout_ms / 1000
         self._bus = NatsBus(options.connection, self._on_reconnected, awaits_requests=True)
         self._requests = NatsBus(options.connection, awaits_requests=True)
         """Separate connection for client requests, so they cannot delay messages between servers."""
@@ -103,8 +103,7 @@ class NodeProcess:
                 if not await unless_stopped(bus.open(), stop):
                     return 0
             log.info("connected to NATS at %s", self._options.connection.addresses)
-            timeout_s = self._options.knobs.store_timeout_ms / 1000
-            store = self._bus.map_store(self._subjects.bucket, timeout_s)
+            store = self._bus.map_store(self._subjects.bucket, self._store_timeout_s)
             document = await check_cluster_format(store, self._log.map_version())
             source = Source("bus_kv-node", self._options.id, bus_kv.__version__)
             self._build(store, span_exporter(source))
@@ -113,7 +112,6 @@ class NodeProcess:
             read = partial(readings, self._machine, self._driver, self._log, self._state, self._space)
             probe = partial(self._why_not_ready, stop)
             async with exported(source, read, self._options.metrics_port, probe):
-                await self._listen()
                 return await self._serve(stop)
         finally:
             for bus in reversed(self._buses):
@@ -150,7 +148,6 @@ class NodeProcess:
         self._restore()
         self._state.history_ms = self._machine.limits.history_ms
         self._state.memory.planned_mb = lambda: self._machine.replicas.duckdb_mb
-        store_timeout_s = options.knobs.store_timeout_ms / 1000
         self._driver = Driver(
             self._machine,
             self._bus,
@@ -174,7 +171,7 @@ class NodeProcess:
             express=self._machine.express,
             after_turn=GarbageCollector().after_turn,
             trace=trace,
-            failovers=partial(self._bus.read_events, self._subjects.failovers_stream, store_timeout_s),
+            failovers=partial(self._bus.read_events, self._subjects.failovers_stream, self._store_timeout_s),
         )
         loop = asyncio.get_running_loop()
         for disk in (self._log, self._state):
@@ -212,7 +209,7 @@ class NodeProcess:
             "group %s restored up to seq %d, %d of them from the state", row.group, replica.log.last[SEQ], mark.last
         )
 
-    async def _listen(self) -> None:
+    async def _serve(self, stop: asyncio.Event) -> int:
         id, driver, subjects = self._options.id, self._driver, self._subjects
         await self._bus.receive_replies(driver.offer)
         driver.listen("node", subjects.node_inbox(id))
@@ -222,7 +219,6 @@ class NodeProcess:
         driver.listen("suspect", subjects.suspect_event("*"))
         await self._bus.flush()
 
-    async def _serve(self, stop: asyncio.Event) -> int:
         self._machine.start(self._clock.now_ns())
         self._driver.wake()
         self._bus.on_max_payload = self._on_max_payload
@@ -302,7 +298,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         aside = set_aside(options.data)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
     can_replay = partial(_can_replay, node_log)
-    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, node_log.stored_format())
+    return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, node_log.format)
 
 
 def _can_replay(node_log: NodeLog, marks: dict[str, Watermark]) -> bool:

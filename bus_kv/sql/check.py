@@ -36,6 +36,7 @@ WEIGHT_MAX = 20_000
 RELATION_WEIGHT = 250
 """Joins of more than about 80 relations keep the optimizer busy beyond any deadline."""
 RELATION_COLUMNS = 16
+TOO_COMPLEX = "the query is too complex: use fewer joins, CTEs, aliases of aliases, nesting"
 
 TABLE_FUNCTIONS = frozenset({"range", "generate_series", "unnest", "json_each", "json_tree"})
 
@@ -112,10 +113,6 @@ FUNCTIONS = _words(
 list_resize, the scalar range), or with quadratic cost (levenshtein and similar)."""
 
 
-def too_complex() -> SqlRefused:
-    return SqlRefused("the query is too complex: use fewer joins, CTEs, aliases of aliases, nesting")
-
-
 def check(
     cursor: DuckDBPyConnection, query: str, parameters: Parameters, views: Collection[str]
 ) -> tuple[str, list[str]]:
@@ -134,11 +131,8 @@ def check(
         raise SqlRefused("EXPLAIN ANALYZE is not allowed: use EXPLAIN")
     # Only a SELECT can be serialized, so EXPLAIN must be followed directly by one, without options.
     text = _without_semicolon(cursor, query[explained.end() :] if explained else query)
-    statements = _statements(cursor, text)
-    if len(statements) > 1:
-        raise SqlRefused("several statements at once: send them one by one")
     tree = _Check(views)
-    tree.visit(statements[0])
+    tree.visit(_statement(cursor, text))
     _check_parameters(tree.parameters, parameters)
     return f"EXPLAIN {text}" if explained else text, sorted(tree.views)
 
@@ -171,19 +165,20 @@ def _without_semicolon(cursor: DuckDBPyConnection, text: str) -> str:
     return text
 
 
-def _statements(cursor: DuckDBPyConnection, text: str) -> list[_TreeNode]:
+def _statement(cursor: DuckDBPyConnection, text: str) -> object:
     try:
         tree = json.loads(_serialized(cursor, text))
     except RecursionError:
-        raise too_complex() from None
+        raise SqlRefused(TOO_COMPLEX) from None
     if tree.get("error") and tree.get("error_type") == "not implemented":
         raise SqlRefused("only SELECT is allowed: write with put, delete, batch or txn")
     if tree.get("error"):
         raise SqlFailed(f"the query does not parse: {tree.get('error_message')}")
     if not tree.get("statements"):
         raise SqlFailed("the query is empty: send a SELECT")
-    statements: list[_TreeNode] = tree["statements"]
-    return statements
+    if len(tree["statements"]) > 1:
+        raise SqlRefused("several statements at once: send them one by one")
+    return tree["statements"][0]
 
 
 def _serialized(cursor: DuckDBPyConnection, text: str) -> str:
@@ -225,13 +220,13 @@ class _Check:
             return _Size()
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise too_complex()
+            raise SqlRefused(TOO_COMPLEX)
         kind = node.get("class") or node.get("type")
         size = self._known(kind, node) if isinstance(kind, str) else self._children(node)
         self._depth -= 1
         # Sizes can double at each level, so stop as soon as the limit is passed.
         if size.weight > WEIGHT_MAX or size.columns > WEIGHT_MAX:
-            raise too_complex()
+            raise SqlRefused(TOO_COMPLEX)
         return size
 
     def _known(self, kind: str, node: _TreeNode) -> _Size:

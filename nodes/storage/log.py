@@ -42,6 +42,7 @@ from nodes.storage.end_marker import EndMarker, MarkerWriter, read_marker
 
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
+START_EMPTY = "move the data directory away and start the node with an empty one"
 STALL_RETRY_S = 0.2
 TRIM_BYTES, TRIM_ENTRIES = 256 << 10, 16
 """How much must be appended between two trims. A trim is a commit of its own, and appends wait for it."""
@@ -97,7 +98,8 @@ class NodeLog:
 
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
-        self._format = FORMAT_OLDEST
+        self.format = FORMAT_OLDEST
+        """The format of the data directory."""
         self.amnesia: AmnesiaByGroup = {}
         """The groups with amnesia, as of the opening (R15)."""
         self._marker: EndMarker
@@ -198,7 +200,7 @@ class NodeLog:
         """Record the last commit, before anything is acknowledged for it."""
         if self._marker_writer:
             self._marker_writer.write(self._marker)
-        elif self._format >= AMNESIA_FORMAT:  # the previous release would not keep the end marker current
+        elif self.format >= AMNESIA_FORMAT:  # the previous release would not keep the end marker current
             with suppress(OSError):
                 self._marker_writer = MarkerWriter(self.path.parent, self._marker)
 
@@ -228,10 +230,15 @@ class NodeLog:
         ends = self._read_ends()
         self._db.execute("COMMIT")
         self._marker.generation, self._marker.ends = self._marker.generation + 1, ends
-        self._format = max([self._format, *[append.map["format"] for append in appends if append.map]])
+        self.format = max([self.format, *[append.map["format"] for append in appends if append.map]])
         emptied = [(row.group,) for row in rows if isinstance(row, Truncation) and not row.keep]
         for (group,) in (*deleted, *aside, *emptied):
             self._trims.pop(group, None)
+
+    def _fetch(self, query: str, *parameters: object) -> list[Any]:
+        """Return the rows of a query. Raises DiskError, so a commit, which handles SQLite's errors, must not use it."""
+        with _disk_errors(self.path):
+            return self._db.execute(query, parameters).fetchall()
 
     def _put_meta(self, name: str, value: str) -> None:
         self._db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, value))
@@ -383,12 +390,11 @@ class NodeLog:
 
     def _check_end(self, is_wal_damaged: bool) -> None:
         """Compare the log with its end marker, and record amnesia before a write or a new marker hides the evidence."""
-        meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
+        meta = dict(self._fetch("SELECT name, value FROM meta"))
         marker = read_marker(self.path.parent)
         try:
-            self.amnesia = {
-                group: (epoch, seq) for group, (epoch, seq) in json.loads(meta.get("amnesia", "{}")).items()
-            }
+            amnesia = json.loads(meta.get("amnesia", "{}"))
+            self.amnesia = {group: (epoch, seq) for group, (epoch, seq) in amnesia.items()}
             found = self._marker = EndMarker(self.incarnation, int(meta.get("generation", 0)), self._read_ends())
         except (ValueError, TypeError, AttributeError) as error:
             raise _damaged(self.path, repr(error)) from None
@@ -401,14 +407,13 @@ class NodeLog:
                 raise _damaged(self.path, "it has lost its end, and has a bad page")
             self.amnesia = amnesia_after(found.ends, marker.ends if marker else {}, self.amnesia)
             self._put_meta("amnesia", json.dumps(self.amnesia))
-        if self.amnesia and self._format < AMNESIA_FORMAT and not marker:
+        if self.amnesia and self.format < AMNESIA_FORMAT and not marker:
             raise _damaged(self.path, "its write-ahead log has lost commits")
         self._write_marker()
 
     def _identify(self, node: str) -> str:
         """Initialize a new log, or check the format and owner of an existing one. Return its incarnation."""
-        tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
-        if not tables:
+        if not self._fetch("SELECT 1 FROM sqlite_master"):
             # The first map raises the format. Until then the previous release may use the directory.
             incarnation = secrets.token_hex(8)
             meta = {**stamp(FORMAT_OLDEST), "node": node, "incarnation": incarnation}
@@ -418,7 +423,7 @@ class NodeLog:
             sync_directory(self.path.parent)
             sync_directory(self.path.parent.absolute().parent)
             return incarnation
-        meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
+        meta = dict(self._fetch("SELECT name, value FROM meta"))
         self._check_format(meta)
         if not meta.keys() >= {"node", "incarnation"}:
             raise _damaged(self.path, "it names no node")
@@ -442,7 +447,7 @@ class NodeLog:
             check_format(what, int(found), meta.get("format_release"))
         except UnusableFormat as error:
             raise DiskError(str(error)) from None
-        self._format = int(found)
+        self.format = int(found)
 
     def next_run(self, now_ms: int) -> int:
         """Return the number of this run of the process: the current time, but greater than any earlier number."""
@@ -454,28 +459,19 @@ class NodeLog:
 
     def map(self) -> dict[str, Any] | None:
         """Return the newest shard map that the node has stored. It can restore a lost map."""
-        with _disk_errors(self.path):
-            row = self._db.execute("SELECT value FROM meta WHERE name = 'map'").fetchone()
-            shards = self._db.execute("SELECT shard, record FROM map_shards").fetchall()
-        if row is None:
+        if not (head := self._fetch("SELECT value FROM meta WHERE name = 'map'")):
             return None
-        return {**json.loads(row[0]), "shards": {id: json.loads(record) for id, record in shards}}
+        shards = self._fetch("SELECT shard, record FROM map_shards")
+        return {**json.loads(head[0][0]), "shards": {id: json.loads(record) for id, record in shards}}
 
     def map_version(self) -> int:
         """Return the version of that map, or 0."""
-        query = "SELECT json_extract(value, '$.map_version') FROM meta WHERE name = 'map'"
-        with _disk_errors(self.path):
-            row = self._db.execute(query).fetchone()
-        return row[0] if row and type(row[0]) is int else 0
-
-    def stored_format(self) -> int:
-        """Return the format of the data directory."""
-        return self._format
+        rows = self._fetch("SELECT json_extract(value, '$.map_version') FROM meta WHERE name = 'map'")
+        return rows[0][0] if rows and type(rows[0][0]) is int else 0
 
     def replicas(self) -> list[ReplicaRow]:
         """Return the promises of all replicas."""
-        with _disk_errors(self.path):
-            rows = self._db.execute("SELECT * FROM replicas ORDER BY group_id").fetchall()
+        rows = self._fetch("SELECT * FROM replicas ORDER BY group_id")
         for *columns, checksum in rows:
             if _checksum(*columns) != checksum:
                 raise _damaged(self.path, f"the row of replica {columns[0]} has a wrong checksum")
@@ -486,15 +482,11 @@ class NodeLog:
 
     def has_discarded(self, group: str) -> bool:
         """Return whether the group has discarded entries whose rollback is not recorded yet."""
-        query = "SELECT count(*) FROM (SELECT 1 FROM discarded WHERE group_id = ? LIMIT 1)"
-        with _disk_errors(self.path):
-            return bool(self._db.execute(query, (group,)).fetchone()[0])
+        return bool(self._fetch("SELECT 1 FROM discarded WHERE group_id = ? LIMIT 1", group))
 
     def end(self, group: str) -> int:
         """Return the last seq of the group's log, or 0 if it is empty."""
-        query = "SELECT max(last) FROM entries WHERE group_id = ?"
-        with _disk_errors(self.path):
-            return self._db.execute(query, (group,)).fetchone()[0] or 0
+        return self._fetch("SELECT max(last) FROM entries WHERE group_id = ?", group)[0][0] or 0
 
     def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
         """Yield the group's entries after seq `after` in order, and verify their checksums."""
@@ -560,8 +552,7 @@ def _lock(directory: Path) -> int:
         make_directory(directory)
         handle = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     except OSError as error:
-        reason = error.strerror or str(error)
-        raise DiskError(f"data directory {directory} cannot be written: {reason}") from None
+        raise DiskError(f"data directory {directory} cannot be written: {error.strerror or error}") from None
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -575,9 +566,7 @@ def _lock(directory: Path) -> int:
 
 
 def _damaged(path: Path, reason: str) -> DiskError:
-    return DiskError(
-        f"the log {path} is damaged ({reason}); move the data directory away and start the node with an empty one"
-    )
+    return DiskError(f"the log {path} is damaged ({reason}); {START_EMPTY}")
 
 
 @contextmanager

@@ -88,6 +88,8 @@ A *segment* (`lot` on disk) is the history that one flush or chunk added to a ta
 highest version and time, the rows `written` and their bytes, and the `share` of them that is not deleted yet.
 """
 
+LISTED_SEGMENT = "(SELECT value::BIGINT FROM state.meta WHERE name = 'listed_lot')"
+"""The last segment that `key_lots` lists."""
 REQUEST_KEY = ("epoch", "first_seq", "client", "first")
 """Identifies a row of `requests`. Operations in a column of clients share a seq if they changed nothing."""
 OPERATION_BYTES = 64

@@ -14,8 +14,7 @@ import bus_kv
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
 from bus_kv.protocol.status import SLOW_DISK
-from nodes.process import START_EMPTY
-from nodes.storage.log import LOG_NAME
+from nodes.storage.log import LOG_NAME, START_EMPTY
 from tests.chaos.cluster import in_time
 from tests.support.faultfs import ALL_IO, FSYNCS
 

@@ -5,21 +5,17 @@ from __future__ import annotations
 import base64
 import io
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 import cbor2
 import msgspec
 import pyarrow as pa
+from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import Sql
 from bus_kv.errors import MalformedRequest, SqlFailed
 from bus_kv.protocol.codec import cbor_array, decode_cbor, to_json
 from bus_kv.sql.result import QueryResult
 from nodes.storage.sandbox.limits import too_large
-
-if TYPE_CHECKING:
-    from duckdb import DuckDBPyConnection
-
 
 ROWS_PER_BATCH = 8192
 """Rows in a record batch of an Arrow result."""

@@ -146,21 +146,18 @@ class SqlRunner:
         if self._is_closed:
             raise BrokenPipeError("closed")
         if self._server is None:
-            self._start_server()
+            self._control, theirs = socket.socketpair()
+            inherited = {n: value for n, value in os.environ.items() if not n.startswith("BUS_KV")}
+            with theirs:  # the server does not inherit the node's credentials
+                self._server = subprocess.Popen(
+                    [*COMMAND, str(self._memory_mb)],
+                    stdin=theirs.fileno(),
+                    stdout=subprocess.DEVNULL,
+                    env={**inherited, **ENVIRONMENT},
+                    start_new_session=True,
+                )
+            self._control.recv(1)  # wait until the server is ready
         socket.send_fds(self._control, [b"q"], [connection.fileno()])
-
-    def _start_server(self) -> None:
-        self._control, theirs = socket.socketpair()
-        inherited = {n: value for n, value in os.environ.items() if not n.startswith("BUS_KV")}
-        with theirs:  # the server does not inherit the node's credentials
-            self._server = subprocess.Popen(
-                [*COMMAND, str(self._memory_mb)],
-                stdin=theirs.fileno(),
-                stdout=subprocess.DEVNULL,
-                env={**inherited, **ENVIRONMENT},
-                start_new_session=True,
-            )
-        self._control.recv(1)  # wait until the server is ready
 
     def _kill_server(self) -> None:
         if self._server is not None:

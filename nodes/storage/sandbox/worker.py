@@ -56,7 +56,11 @@ def main(memory_mb: int) -> None:
         Path("/proc/self/oom_score_adj").write_text("1000")  # the OOM killer spares the node
     control = socket.socket(fileno=sys.stdin.fileno())
     node = _Node()
-    db = _prepare(node, memory_mb)
+    memory_limit = f"{int(memory_mb * COUNTED_SHARE)}MB"
+    db = connect(VIEWS, node.read, threads=1, async_threads=0, memory_limit=memory_limit, temp_directory="")
+    # Warm up, so that workers inherit everything that the first query initializes.
+    text, _ = check(db, "SELECT 1", [], VIEWS)
+    assert [*pages(db, text, Sql(text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
     gc.freeze()
     with contextlib.suppress(OSError):
         control.sendall(b"r")
@@ -71,15 +75,6 @@ def main(memory_mb: int) -> None:
                     os._exit(0)
             os.close(handles[0])
     os.killpg(0, signal.SIGKILL)
-
-
-def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
-    memory_limit = f"{int(memory_mb * COUNTED_SHARE)}MB"
-    db = connect(VIEWS, node.read, threads=1, async_threads=0, memory_limit=memory_limit, temp_directory="")
-    # Warm up, so that workers inherit everything that the first query initializes.
-    text, _ = check(db, "SELECT 1", [], VIEWS)
-    assert [*pages(db, text, Sql(text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
-    return db
 
 
 def _serve(db: DuckDBPyConnection, node: _Node, memory_bytes: int) -> None:

@@ -80,7 +80,7 @@ def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, para
     There is one record per origin and keyspace. Versions of different origins do not order their rows by age: a
     recipient's rows from before a handoff have higher versions than the donor's newest.
     """
-    before = [*map(Forgotten._make, db.execute("FROM state.forgotten").fetchall())]
+    before = {*map(Forgotten._make, db.execute("FROM state.forgotten").fetchall())}
     after: set[Forgotten] = set()
     for name, mark in file.marks.items():
         if not mark.last:  # a snapshot is being loaded, and has brought or will bring its records
@@ -102,9 +102,9 @@ def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, para
             later = {row for row in own if row.version > (mark.epoch, mark.last)}
             known = [row[3:] for row in own - later] + ([newest[place]] if place in newest else [])
             after |= later | ({Forgotten(start, end, created, *max(known))} if known else set())
-    if after != {*before}:
+    if after != before:
         db.execute("DELETE FROM state.forgotten")
-    if after and after != {*before}:
+    if after and after != before:
         columns = [[*column] for column in zip(*after, strict=True)]
         db.execute(f"INSERT INTO state.forgotten SELECT {', '.join(['unnest(?)'] * len(columns))}", columns)
 

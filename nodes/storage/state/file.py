@@ -37,7 +37,7 @@ from bus_kv.protocol.ranges import Ranges, is_detached
 from bus_kv.protocol.sql import SANDBOX
 from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.schema import HISTORY, KV_COLUMNS, SAMPLE_HASH, SCHEMA, quoted, scalar, within
+from nodes.storage.schema import HISTORY, KV_COLUMNS, LISTED_SEGMENT, SAMPLE_HASH, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 from nodes.storage.state.wal import DamagedWal, cut_torn_commit
 
@@ -108,6 +108,8 @@ class StateFile:
         `can_replay` returns whether the log continues from given watermarks. `format` is that of the directory.
         """
         self.path, self.memory_mb = directory / STATE_NAME, memory_mb
+        options = f"ROW_GROUP_SIZE {ROW_GROUP_ROWS}, BLOCK_SIZE {BLOCK_BYTES}"
+        self._attach_statement = f"ATTACH {quoted(str(self.path))} AS state ({options})"
         self._guard = threading.Lock()
         self.layout = Layout()
         self.scopes: dict[str, Scope] = {}
@@ -149,8 +151,7 @@ class StateFile:
                 for name, mark in self.marks.items():
                     if not mark.last:  # an incomplete snapshot
                         (self.drop if is_detached(name) else self.clear)(name)
-                listed = "SELECT value::BIGINT FROM state.meta WHERE name = 'listed_lot'"
-                last_segment = scalar(self._instance, f"SELECT greatest(max(lot), ({listed})) FROM state.lots")
+                last_segment = scalar(self._instance, f"SELECT greatest(max(lot), {LISTED_SEGMENT}) FROM state.lots")
                 self.segments = count((last_segment or 0) + 1)
         except DiskError:
             self.close()
@@ -184,11 +185,6 @@ class StateFile:
             instance.close()
             raise
         return instance
-
-    @property
-    def _attach_statement(self) -> str:
-        options = f"ROW_GROUP_SIZE {ROW_GROUP_ROWS}, BLOCK_SIZE {BLOCK_BYTES}"
-        return f"ATTACH {quoted(str(self.path))} AS state ({options})"
 
     def _check(self, incarnation: str) -> None:
         meta = dict(self._instance.execute("SELECT name, value FROM state.meta").fetchall())
@@ -298,15 +294,14 @@ class StateFile:
             for name, own in tables.items():
                 start = 0 if from_start else self._dead_from.get((tablespace, name), 0)
                 dead = f"FROM state.{name} WHERE rowid >= {start} AND {own} AND {within(ranges)}"
-                if (
-                    last := scalar(db, f"SELECT max(place) FROM (SELECT rowid AS place {dead} LIMIT {room})")
-                ) is not None:
+                last = scalar(db, f"SELECT max(place) FROM (SELECT rowid AS place {dead} LIMIT {room})")
+                if last is not None:
                     room -= scalar(db, f"DELETE {dead} AND rowid <= {last}")
                     self._dead_from[tablespace, name] = last
                 if room <= 0:
                     return False
         self._dead_from = {}
-        recount_segments(db, f"space = {tablespace}")
+        recount_segments(db, here)
         return True
 
     def wal_bytes(self) -> int:

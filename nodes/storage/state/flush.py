@@ -37,7 +37,7 @@ from nodes.storage.schema import (
     within,
 )
 from nodes.storage.state.file import LayoutChange, StateFile, transaction
-from nodes.storage.state.imports import IMPORTED, imported_rows, note_imports
+from nodes.storage.state.imports import imported_rows, note_imports
 from nodes.storage.state.layout import RowSet, Scope, records_in
 from nodes.storage.state.purges import MAY_BE_PURGED, add_tombstones
 from nodes.storage.state.snapshot import decode_chunk
@@ -170,41 +170,16 @@ class FlushWriter:
 
     def __init__(self, file: StateFile) -> None:
         self._file, self._cursor = file, file.cursor()
-        self._sources = {
-            "newest": _Source(_NEWEST),
-            "replaced": _Source(_REPLACED),
-            "extended": _Source(_EXTENDED),
-            "operations": _Source(_OPERATIONS),
-            "requests": _Source(_REQUESTS),
-            "rolled_back": _Source(_OPERATIONS),
-            "traces": _Source(_TRACES),
-            "txns": _Source(_TXNS),
-            "imported": _Source(IMPORTED),
-        }
+        nothing = Flush("", {}, [], Watermark())
+        self._sources = {name: _Source(table.schema) for name, table in _tables_of(nothing).items()}
         for name, source in self._sources.items():
             self._cursor.register(name, source)
 
     def write(self, flush: Flush) -> int:
         """Write a flush atomically and return the size of its operations in bytes. Raises duckdb.Error."""
-        done, records = flush.batches, flush.records
-        undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
-        newest = [record[RECORD_SEQ] for record in records.values() if record is not None]
-        operations, extended = _operations(done), logged_refreshes(done)
-        # Only a key that the flush replaces or deletes can have a row already.
-        replaced = pc.unique(operations["key"].filter(pc.not_equal(operations["outcome"], b.CREATED)))
-        rows = {
-            "newest": _table(_NEWEST, [newest]),
-            "replaced": _table(_REPLACED, [replaced]),
-            "extended": _table(_EXTENDED, [[*extended], [*extended.values()]]),
-            "operations": operations,
-            "requests": _requests(done),
-            "txns": _txns(done),
-            "rolled_back": _operations(undone),
-            "traces": _traces([*done, *undone]),
-            "imported": imported_rows(flush.imports),
-        }
+        rows = _tables_of(flush)
         scope = self._file.scopes[flush.group]
-        keys, values = operations["key"], operations["value"]
+        keys, values = rows["operations"]["key"], rows["operations"]["value"]
         for name, source in self._sources.items():
             source.rows = rows[name]
 
@@ -224,7 +199,9 @@ class FlushWriter:
         for name in ("operations", "rolled_back"):
             self._store_large(self._sources[name].rows, f"(SELECT key, epoch, {_SEQ} AS seq, value FROM {name})")
         for row_set in scope.row_sets:
-            self._delete_replaced(row_set, flush.mark.keys)
+            # Delete the old records. An update in place would make the next checkpoint rewrite all their row groups.
+            for wanted in self._find("replaced", row_set, flush.mark.keys):
+                self._cursor.execute(f"DELETE FROM {row_set.table} WHERE {wanted}")
             insert = _INSERT.format(tablespace=row_set.tablespace, is_own=_is_own(row_set))
             written += self._execute("newest", insert)
             self._extend(row_set, flush.mark.keys)
@@ -255,12 +232,6 @@ class FlushWriter:
     def _store_large(self, rows: Any, relation: str) -> None:
         if (pc.max(pc.binary_length(rows["value"])).as_py() or 0) > INLINE_BYTES_MAX:
             store_large(self._cursor, relation)
-
-    def _delete_replaced(self, row_set: RowSet, keys: int) -> None:
-        """Delete the old records. An update in place would make the next checkpoint rewrite all their row groups."""
-        table = row_set.table
-        for wanted in self._find("replaced", row_set, keys):
-            self._cursor.execute(f"DELETE FROM {table} WHERE {wanted}")
 
     def _extend(self, row_set: RowSet, keys: int) -> None:
         """Write the refreshes. They are updates in place, which rewrite neither values nor the index of the keys."""
@@ -397,6 +368,27 @@ def _plus(mark: Watermark, keys: int, data_bytes: int) -> Watermark:
 
 
 # ---- from batches to Arrow tables ----
+
+
+def _tables_of(flush: Flush) -> dict[str, Any]:
+    """Build the tables that the statements of a flush read, by name."""
+    done, records = flush.batches, flush.records
+    undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
+    newest = [record[RECORD_SEQ] for record in records.values() if record is not None]
+    operations, extended = _operations(done), logged_refreshes(done)
+    # Only a key that the flush replaces or deletes can have a row already.
+    replaced = pc.unique(operations["key"].filter(pc.not_equal(operations["outcome"], b.CREATED)))
+    return {
+        "newest": _table(_NEWEST, [newest]),
+        "replaced": _table(_REPLACED, [replaced]),
+        "extended": _table(_EXTENDED, [[*extended], [*extended.values()]]),
+        "operations": operations,
+        "requests": _requests(done),
+        "txns": _txns(done),
+        "rolled_back": _operations(undone),
+        "traces": _traces([*done, *undone]),
+        "imported": imported_rows(flush.imports),
+    }
 
 
 def _pieces(

@@ -12,7 +12,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import HistoryOf, VersionRow
 from bus_kv.protocol.codec import EPOCH, SEQ
-from nodes.storage.schema import OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
+from nodes.storage.schema import LISTED_SEGMENT, OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.purges import unpurged
 from nodes.storage.state.values import IS_LARGE, read_large
@@ -25,7 +25,7 @@ SEGMENTS_AT_FIRST = 16
 
 def list_keys(db: DuckDBPyConnection) -> bool:
     """Add a run to `key_lots` if enough rows wait for one, and return whether they did."""
-    listed = _listed_segment(db)
+    listed = scalar(db, LISTED_SEGMENT)
     segments = f"SELECT lot FROM state.lots WHERE lot > {listed} QUALIFY sum(written) OVER (ORDER BY lot) >= {RUN_ROWS}"
     if (last := scalar(db, f"SELECT min(lot) FROM ({segments})")) is None:
         return False
@@ -34,10 +34,6 @@ def list_keys(db: DuckDBPyConnection) -> bool:
     db.execute(f"UPDATE state.meta SET value = '{last}' WHERE name = 'listed_lot'")
     db.execute("DELETE FROM state.key_lots WHERE lot < (SELECT min(lot) FROM state.lots)")
     return True
-
-
-def _listed_segment(db: DuckDBPyConnection) -> int:
-    return int(scalar(db, "SELECT value FROM state.meta WHERE name = 'listed_lot'"))
 
 
 def read_history(db: DuckDBPyConnection, file: StateFile, tablespace: int, query: HistoryOf) -> Iterator[VersionRow]:
@@ -60,7 +56,7 @@ def read_history(db: DuckDBPyConnection, file: StateFile, tablespace: int, query
 
 def _segments_with(db: DuckDBPyConnection, has_hash: str) -> Iterator[str]:
     """Yield conditions for the segments that may have a key, newest first. A key's versions ascend with them."""
-    listed, count = _listed_segment(db), SEGMENTS_AT_FIRST
+    listed, count = scalar(db, LISTED_SEGMENT), SEGMENTS_AT_FIRST
     yield f"lot > {listed}"
     statement = f"SELECT lot FROM state.key_lots WHERE {has_hash} ORDER BY lot DESC"
     segments = [segment for (segment,) in db.execute(statement).fetchall()] if listed else []

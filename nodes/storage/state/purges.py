@@ -15,7 +15,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.protocol.batch import PURGE, Version
 from bus_kv.protocol.logged import LoggedBatch, purges_in
-from nodes.storage.schema import ROLLED_BACK, between, key_hash, scalar
+from nodes.storage.schema import LISTED_SEGMENT, ROLLED_BACK, between, key_hash, scalar
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.layout import RowSet
 
@@ -81,9 +81,8 @@ class Eraser:
     def _begin(self, db: DuckDBPyConnection) -> list[list[int]]:
         if not scalar(db, "UPDATE state.purges SET is_in_pass = true"):
             return []
-        is_unlisted = "lot > (SELECT value::BIGINT FROM state.meta WHERE name = 'listed_lot')"
         listed = f"SELECT lot FROM state.key_lots WHERE key_hash IN (SELECT {key_hash('key')} FROM state.purges)"
-        wanted = f"{is_unlisted} OR lot IN ({listed})" if self._file.is_hashed else "true"
+        wanted = f"lot > {LISTED_SEGMENT} OR lot IN ({listed})" if self._file.is_hashed else "true"
         step = f"sum(greatest(written, {VECTOR_ROWS})) OVER (ORDER BY lot) // {STEP_ROWS}"
         segments = f"SELECT lot, {step} AS step FROM state.lots WHERE {wanted}"
         rows = db.execute(f"SELECT list(lot) FROM ({segments}) GROUP BY step ORDER BY step").fetchall()

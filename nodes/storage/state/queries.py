@@ -231,9 +231,8 @@ class Reader:
             walk.section_end = min([end for end in walk.section_ends if end > start])
             head = f"[value_bytes, epoch, seq, coalesce(expires_at, {disk.NEVER_MS}), 0]::BIGINT[5] AS head"
             section = within(walk.ranges & Ranges([start, walk.section_end]))
-            walk.rows = self._cursor.sql(
-                f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
-            ).to_arrow_table()
+            statement = f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
+            walk.rows = self._cursor.sql(statement).to_arrow_table()
         if walk.rows is None:
             return disk.KeyPage(0, range_end, [], b"")
         keys = walk.rows["key"][: query.count + 1].to_pylist()

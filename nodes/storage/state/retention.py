@@ -101,12 +101,6 @@ class Retention:
         self._deduplicated &= former
 
     def _forget(self, file: StateFile, keep_ms: int, db: DuckDBPyConnection) -> LayoutChange:
-        self._forget_history(file, keep_ms, db)
-        layout = self._forget_requests(file, db)
-        db.execute(_FORGET_CLIENTS, [self._knobs.dedup_clients_max, [o.number for o in layout.owners.values()]])
-        return LayoutChange(layout)
-
-    def _forget_history(self, file: StateFile, keep_ms: int, db: DuckDBPyConnection) -> None:
         oldest_ms, is_kept = max(_now_ms(file) - keep_ms, self._crowded_ms(db)), _is_loading(file)
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self._knobs.oplog_keep_mb * 2**20}
         is_dropped = f"lot IN ({_DROPPED_SEGMENTS}) AND NOT {is_kept}"
@@ -114,6 +108,9 @@ class Retention:
         for condition, parameters in ((is_dropped, kept), (is_old, {})):
             _delete_history(db, file, condition, parameters)
         db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
+        layout = self._forget_requests(file, db)
+        db.execute(_FORGET_CLIENTS, [self._knobs.dedup_clients_max, [o.number for o in layout.owners.values()]])
+        return LayoutChange(layout)
 
     def _crowded_ms(self, db: DuckDBPyConnection) -> int:
         """Return the time before which history has to go, because DuckDB's index has each large value in memory."""

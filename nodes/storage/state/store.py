@@ -526,9 +526,8 @@ class StateStore:
             pause_ns = int(TASK_RETRY_S * SECOND_NS)
         else:
             self._note_failure(task.name, "")
-            pause_ns = TASK_PAUSE * (self._clock.now_ns() - began_ns)
-            if not task.has_more:
-                pause_ns = int(task.interval_s * SECOND_NS)
+            took_ns = self._clock.now_ns() - began_ns
+            pause_ns = TASK_PAUSE * took_ns if task.has_more else int(task.interval_s * SECOND_NS)
         task.due_ns = self._clock.now_ns() + pause_ns
 
     def _note_failure(self, task: str, reason: str) -> None:

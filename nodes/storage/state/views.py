@@ -214,8 +214,8 @@ def _expressions(
         "keyspace": _named([(shard.start, shard.keyspace) for shard in shards]),
         "shard": _named([(shard.start, shard.shard) for shard in shards]),
         "key": schema.USER_KEY[policies.pop()] if len(policies) == 1 else _ANY_KEY,
+        "participants": "participants",
     }
-    names["participants"] = "participants"
     if visible is not None:
         is_visible = f"lambda name: contains({schema.quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
         kept = f"list_filter(string_split(participants, ','), {is_visible})"
