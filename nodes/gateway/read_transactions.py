@@ -8,7 +8,6 @@ intents.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
@@ -29,79 +28,60 @@ TRIES_MAX = 3
 """After this many tries the transaction locks its keys, so that frequent writers cannot starve it."""
 
 
-@dataclass(slots=True)
-class _Reading:
-    batch: Batch
+class ReadOnlyTransaction:
     """Gets, and checks of versions that the client has read."""
-    keys: Sequence[QualifiedKey]
-    respond: OnDone
-    fall_back: Callable[[], None]
-    tries: int = 0
 
-    @property
-    def trace(self) -> str:
-        return self.batch.traces[0][TRACE_CONTEXT] if self.batch.traces else ""
+    def __init__(
+        self, node: Context, gateway: Gateway, request: DataRequest, respond: OnDone, fall_back: Callable[[], None]
+    ) -> None:
+        self._node, self._gateway, self._respond, self._fall_back = node, gateway, respond, fall_back
+        self._batch = batch = request.batch
+        self._keys = [*zip(request.keyspaces or [request.keyspace] * len(batch), batch.keys, strict=True)]
+        self._trace = batch.traces[0][TRACE_CONTEXT] if batch.traces else ""
+        self._tries = 0
 
-
-class ReadOnlyTransactions:
-    def __init__(self, node: Context, gateway: Gateway) -> None:
-        self._node, self._gateway = node, gateway
-
-    def start(self, request: DataRequest, respond: OnDone, fall_back: Callable[[], None]) -> None:
+    def read(self) -> None:
         """Reply with one result per operation, or Conflict if a check fails. Call `fall_back` after TRIES_MAX."""
-        batch = request.batch
-        names = request.keyspaces or [request.keyspace] * len(batch)
-        self._read(_Reading(batch, [*zip(names, batch.keys, strict=True)], respond, fall_back))
-
-    def _read(self, reading: _Reading) -> None:
-        reading.tries += 1
-        if reading.tries > TRIES_MAX:
-            reading.fall_back()
+        self._tries += 1
+        if self._tries > TRIES_MAX:
+            self._fall_back()
             return
-        gets = [reading.keys[i] for i, kind in enumerate(reading.batch.kinds) if kind == b.GET]
-        wanted = [(b.GET_VERSION, reading.keys), (b.GET, gets)]
-        self._send_reads(wanted, reading.trace, partial(self._read_versions_again, reading))
+        gets = [self._keys[i] for i, kind in enumerate(self._batch.kinds) if kind == b.GET]
+        self._send_reads([(b.GET_VERSION, self._keys), (b.GET, gets)], self._read_versions_again)
 
-    def _read_versions_again(self, reading: _Reading, results: list[OperationOutcome]) -> None:
-        versions, gets = results[: len(reading.keys)], results[len(reading.keys) :]
-        compare = partial(self._compare, reading, versions, gets)
-        self._send_reads([(b.GET_VERSION, reading.keys)], reading.trace, compare)
+    def _read_versions_again(self, results: list[OperationOutcome]) -> None:
+        versions, gets = results[: len(self._keys)], results[len(self._keys) :]
+        self._send_reads([(b.GET_VERSION, self._keys)], partial(self._compare, versions, gets))
 
     def _compare(
-        self,
-        reading: _Reading,
-        before: list[OperationOutcome],
-        gets: list[OperationOutcome],
-        versions: list[OperationOutcome],
+        self, before: list[OperationOutcome], gets: list[OperationOutcome], versions: list[OperationOutcome]
     ) -> None:
-        assert len(before) == len(versions) == len(reading.batch), "T8: every key is read twice"
+        assert len(before) == len(versions) == len(self._batch), "T8: every key is read twice"
         failures = [result for result in before + versions if "code" in result]
         failures += [result for result in gets if "code" in result and result["retry"]]
         if failures:
-            reading.respond(from_body(failures[0]))
+            self._respond(from_body(failures[0]))
             return
         if before != versions:
-            self._read(reading)
+            self.read()
             return
         results, read = list[OperationOutcome](), iter(gets)
-        for i, (kind, known) in enumerate(zip(reading.batch.kinds, versions, strict=True)):
+        for i, (kind, known) in enumerate(zip(self._batch.kinds, versions, strict=True)):
             version = known["version"] if "code" not in known and known["found"] else None
             if kind == b.GET:
                 results.append(got := next(read))
                 if "code" not in got and got.get("version") != version:
-                    self._read(reading)
+                    self.read()
                     return
             else:
-                wanted = reading.batch.conditions[i]
+                wanted = self._batch.conditions[i]
                 if (version and tuple(version)) != wanted:
-                    reading.respond(Conflict("a key has changed; read it again"))
+                    self._respond(Conflict("a key has changed; read it again"))
                     return
                 results.append({})
-        reading.respond({"results": results})
+        self._respond({"results": results})
 
-    def _send_reads(
-        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str, on_results: OnResults
-    ) -> None:
+    def _send_reads(self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], on_results: OnResults) -> None:
         """Read each (kind, keys) at QUORUM from any groups. `on_results` gets one result per key, in order."""
         now_ns, sizes = self._node.now_ns, self._node.sizes
         reads = [(kind, *key) for kind, keys in wanted for key in keys]
@@ -115,7 +95,7 @@ class ReadOnlyTransactions:
             for at in range(0, len(indexes), sizes.operations):
                 keys = [reads[i][2] for i in indexes[at : at + sizes.operations]]
                 batch = Batch(bytes([kind]) * len(keys), keys, consistency="quorum")
-                batch.traces = [(0, len(keys), trace)] if trace else []
+                batch.traces = [(0, len(keys), self._trace)] if self._trace else []
                 for piece in split_batch(batch, sizes.batch):
                     deadlines_ns = [now_ns + self._gateway.timeout_ns + extra_ns] * len(piece)
                     taken = [*islice(handles, len(piece))]

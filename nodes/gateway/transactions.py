@@ -49,7 +49,7 @@ from bus_kv.routing.pending import OnResults
 from bus_kv.routing.router import shard_of
 from nodes.context import Context, TimedComponent
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.read_transactions import ReadOnlyTransactions
+from nodes.gateway.read_transactions import ReadOnlyTransaction
 from nodes.kv.request import GroupResult, Request, RequestIds
 from nodes.kv.write import not_kept
 from nodes.replica import Replicas
@@ -131,8 +131,7 @@ class Transactions(TimedComponent):
 
     def __init__(self, node: Context, replicas: Replicas, request_ids: RequestIds, gateway: Gateway) -> None:
         super().__init__(node)
-        self._replicas, self._request_ids = replicas, request_ids
-        self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
+        self._replicas, self._request_ids, self._gateway = replicas, request_ids, gateway
         self._attempts: set[str] = set()
         """The attempts that this node drives, until it replies."""
         self._resolving: dict[str, list[bool]] = {}
@@ -152,7 +151,7 @@ class Transactions(TimedComponent):
     def start(self, request: DataRequest, id: tuple[str, int], respond: Respond) -> None:
         txn = _Transaction(request, id, respond, self._node.now_ns, request.batch.extra_time_ns)
         if {*request.batch.kinds} <= {b.GET, b.CHECK}:
-            self._read_only.start(request, txn.reply, partial(self._begin, txn))
+            ReadOnlyTransaction(self._node, self._gateway, request, txn.reply, partial(self._begin, txn)).read()
         else:
             self._begin(txn)
 

@@ -10,7 +10,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.requests import HistoryRequest, ScanRequest
 from bus_kv.protocol.watch import Read
-from nodes.gateway.read_transactions import ReadOnlyTransactions
+from nodes.gateway.read_transactions import ReadOnlyTransaction
 from nodes.gateway.transactions import Transactions
 from nodes.kv import write
 from nodes.kv.blocked_reads import BlockedReads
@@ -99,11 +99,11 @@ def reads_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
 def versions_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A read-only transaction does not validate its reads."""
 
-    def compare_at_once(self: ReadOnlyTransactions, reading: Any, results: list[Any]) -> None:
-        count = len(reading.keys)
-        self._compare(reading, results[:count], results[count:], results[:count])
+    def compare_at_once(self: ReadOnlyTransaction, results: list[Any]) -> None:
+        count = len(self._keys)
+        self._compare(results[:count], results[count:], results[:count])
 
-    monkeypatch.setattr(ReadOnlyTransactions, "_read_versions_again", compare_at_once)
+    monkeypatch.setattr(ReadOnlyTransaction, "_read_versions_again", compare_at_once)
 
 
 def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from bus_kv.errors import BusKVError, Conflict, ShardUnavailable, ValueTooLarge
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.requests import DataRequest
-from nodes.gateway.read_transactions import TRIES_MAX, ReadOnlyTransactions
+from nodes.gateway.read_transactions import TRIES_MAX, ReadOnlyTransaction
 
 if TYPE_CHECKING:
     from bus_kv.routing.pending import PendingBatch
@@ -46,11 +46,11 @@ def read(*states: int | BusKVError | None, kind: int = b.GET, version: b.Version
     """Run a transaction with one operation and return its result."""
     answers: list[Any] = []
     node = SimpleNamespace(now_ns=0, sizes=Sizes(1 << 20))
-    transactions = ReadOnlyTransactions(cast("Any", node), cast("Any", Keys(*states)))
+    gateway: Any = Keys(*states)
     conditions = {0: version} if kind == b.CHECK else {}
     batch = Batch(bytes([kind]), [b"k"], [None], conditions=conditions)
     request = DataRequest("txn", "default", None, None, batch)
-    transactions.start(request, answers.append, lambda: answers.append(HELD))
+    ReadOnlyTransaction(cast("Any", node), gateway, request, answers.append, lambda: answers.append(HELD)).read()
     [answer] = answers
     return answer
 
