@@ -71,6 +71,11 @@ class Read:
     keys_only: bool
     details: bool
 
+    @property
+    def watched(self) -> tuple[bytes, bytes]:
+        """The range of tokens that contains the watched keys."""
+        return watched_tokens(self.segments[0].start[:PREFIX_BYTES], self.keys)
+
 
 _Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
 

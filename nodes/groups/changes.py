@@ -13,7 +13,7 @@ from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, log_position, watched_tokens
+from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, log_position
 from nodes.context import Context
 from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
@@ -77,7 +77,7 @@ class Feeds:
         if replica is None:
             respond(NotPrimary(f"this node is not up to date in group {read.group}"))
             return
-        low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+        low, high = read.watched
         if not all(max(start, low) < min(end, high) for start, end, _ in read.segments):
             respond(MalformedRequest("a subrange has none of the watched keys"))
             return

@@ -15,17 +15,7 @@ from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from bus_kv.protocol.watch import (
-    BEGINNING,
-    Point,
-    Read,
-    Subrange,
-    divided,
-    joined,
-    log_position,
-    point_at,
-    watched_tokens,
-)
+from bus_kv.protocol.watch import BEGINNING, Point, Read, Subrange, divided, joined, log_position, point_at
 from nodes.kv.ownership import outside
 from nodes.kv.purges import without_purged
 from nodes.kv.recent import Keys
@@ -130,7 +120,7 @@ class Changes:
 
 def tokens_of(read: Read) -> Ranges:
     """Return the watched tokens of a read. Its outer subranges extend to the ends of the keyspace."""
-    low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+    low, high = read.watched
     return Ranges.of([(max(start, low), min(end, high)) for start, end, _ in read.segments])
 
 
@@ -204,7 +194,7 @@ def _reply(
 
 def _by_origin(read: Read, subranges: Iterable[Subrange], mark: Watermark) -> list[tuple[Subrange, Origin]]:
     """Split the subranges so that the watched tokens of each piece have one origin."""
-    low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+    low, high = read.watched
     origins = iter(mark.origins)
     origin, pieces = next(origins), []
     for piece in divided(subranges, [o.start for o in mark.origins if low < o.start < high]):
@@ -247,7 +237,7 @@ def _section_end(flushed: Watermark, after: Version) -> Version:
 
 def _missing(read: Read, subranges: list[Subrange], mark: Watermark, forgotten: list[Forgotten]) -> KeyChanges | None:
     """Return `lost_changes` if retention has deleted changes after a subrange's point."""
-    low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+    low, high = read.watched
     kept, times_ms = [], []
     for (start, end, point), origin in _by_origin(read, subranges, mark) if forgotten else ():
         for row in forgotten:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from bus_kv.core.disk import RECORD_EPOCH, RECORD_SEQ, ROW_KIND, ROW_TOKEN, ChangeRow
+from bus_kv.core.disk import ROW_KIND, ROW_TOKEN, ChangeRow
 from bus_kv.protocol.batch import PURGE, Version
 from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.logged import LoggedBatch, purges_in
 from nodes.kv.dedup import FirstResult
-from nodes.kv.table import Known
+from nodes.kv.table import Known, version_of
 
 
 class Purges:
@@ -45,15 +45,14 @@ class Purges:
         return {
             i: version
             for i, version in returned.items()
-            if version < self.newest
-            and not ((record := records[i]) and (record[RECORD_EPOCH], record[RECORD_SEQ]) == version)
+            if version < self.newest and not ((record := records[i]) and version_of(record) == version)
         }
 
 
 def without_purged(rows: Iterable[ChangeRow], purges: Mapping[bytes, Version]) -> Iterable[ChangeRow]:
     """Omit the writes that precede a purge of their key. Earlier purges stay, as in the oplog."""
+    if not purges:
+        return rows
     return (
-        (row for row in rows if row[ROW_KIND] == PURGE or (row[EPOCH], row[SEQ]) > purges.get(row[ROW_TOKEN], (0, 0)))
-        if purges
-        else rows
+        row for row in rows if row[ROW_KIND] == PURGE or (row[EPOCH], row[SEQ]) > purges.get(row[ROW_TOKEN], (0, 0))
     )

@@ -7,24 +7,13 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, TypeAlias
 
-from bus_kv.core.disk import (
-    RECORD_EPOCH,
-    RECORD_SEQ,
-    VALUE,
-    ClientRow,
-    Failed,
-    Lookup,
-    QueryDisk,
-    RecordRow,
-    RequestsOf,
-    Unread,
-)
+from bus_kv.core.disk import VALUE, ClientRow, Failed, Lookup, QueryDisk, RecordRow, RequestsOf, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, Batch, BatchReply
 from bus_kv.protocol.operations import COMMANDS
 from nodes.kv.dedup import DiskRuns
 from nodes.kv.locks import locked_by_another
-from nodes.kv.table import Known, Table
+from nodes.kv.table import Known, Table, version_of
 
 Resume: TypeAlias = Callable[[str | None], None]
 """Receives the reason why the lookup failed, or None."""
@@ -52,9 +41,7 @@ def get_reply(
             records[i] = None
     if batch.kinds[0] == b.GET_VERSION:
         outcomes = bytes([b.MISSING if r is None else b.FOUND for r in records])
-        epochs, seqs = zip(
-            *[last_delete if r is None else (r[RECORD_EPOCH], r[RECORD_SEQ]) for r in records], strict=True
-        )
+        epochs, seqs = zip(*[last_delete if r is None else version_of(r) for r in records], strict=True)
         reply = BatchReply(outcomes, [*epochs], [*seqs], [None] * len(records))
     else:
         reply = read_reply(records, bytes_max)

@@ -22,20 +22,7 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import (
-    RECORD_EPOCH,
-    RECORD_SEQ,
-    VALUE,
-    Clients,
-    Ended,
-    Failed,
-    Flush,
-    Flushed,
-    KeptVersions,
-    QueryDisk,
-    Unread,
-    Watermark,
-)
+from bus_kv.core.disk import VALUE, Clients, Ended, Failed, Flush, Flushed, KeptVersions, QueryDisk, Unread, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import Knobs
@@ -76,7 +63,7 @@ from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
 from nodes.kv.refresh import ExpiriesAtCuts
 from nodes.kv.request import Request
-from nodes.kv.table import UNKNOWN, Known, Table, Writes, expires_at_of, extend, is_expired
+from nodes.kv.table import UNKNOWN, Known, Table, Writes, expires_at_of, extend, is_expired, version_of
 from nodes.kv.write import Evaluation, Evaluator
 from nodes.memory import Budget
 
@@ -289,7 +276,7 @@ class Store:
         ]
         if is_version:  # an expired record counts as deleted even before its EXPIRE is logged
             gone = [r for r, left in zip(records, present, strict=True) if left is None and r]
-            last_delete = max([last_delete, *[(r[RECORD_EPOCH], r[RECORD_SEQ]) for r in gone]])
+            last_delete = max([last_delete, *map(version_of, gone)])
         return get_reply(batch, present, blocked, self.sizes.entry, last_delete)
 
     def _execute_write(self, request: Request, on_reply: OnReply, batch: Batch, disk: DiskRuns | None) -> None:
@@ -584,9 +571,8 @@ class Store:
     def _cold(self, request: Request, batch: Batch, records: list[Any], repeats: Container[int] = ()) -> list[int]:
         """Return the operations whose records have to be looked up. A put or a delete needs only the head."""
         cold = [i for i, record in enumerate(records) if record is UNKNOWN] if self.table.unindexed else []
-        if batch.kinds.count(b.PUT) == len(records) or Unread not in [
-            type(r[VALUE]) for r in records if type(r) is tuple
-        ]:
+        only_puts = batch.kinds.count(b.PUT) == len(records)
+        if only_puts or Unread not in [type(r[VALUE]) for r in records if type(r) is tuple]:
             return cold
         # Prepared writes are committed, so they apply even if max_payload was reduced since the intent.
         command_bytes = self.sizes.entry if batch is request.batch else inf
@@ -722,7 +708,7 @@ class Store:
         """Log an EXPIRE for each record, which must be the newest of its key."""
         locks = self.locks.end
         assert not (locks and any(map(locks.is_locked, expired))), "T6: locked keys do not expire"
-        versions = [(record[RECORD_EPOCH], record[RECORD_SEQ]) for record in expired.values()]
+        versions = map(version_of, expired.values())
         kinds = bytes([b.EXPIRE]) * len(expired)
         whole = Batch(kinds, [*expired], conditions=dict(enumerate(versions)))
         for batch in split_batch(whole, self.sizes.batch):

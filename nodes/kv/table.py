@@ -10,7 +10,7 @@ of a key cost the index nothing. Writes also go into `dirty`, which becomes `fro
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from itertools import cycle, islice
 from operator import itemgetter
@@ -29,7 +29,6 @@ from bus_kv.core.disk import (
     Watermark,
 )
 from bus_kv.protocol.batch import CREATED, DELETED, REMOVED, Version
-from bus_kv.protocol.codec import Position
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.cache import Cache
@@ -60,7 +59,8 @@ ADMITTED_ONE_IN = 13
 STEP_KEYS = 512
 """Keys that are written to the index together. This takes about two milliseconds."""
 
-expires_at_of = itemgetter(3)
+expires_at_of = itemgetter(EXPIRES_AT)
+version_of: Callable[[Known], Version] = itemgetter(RECORD_EPOCH, RECORD_SEQ)
 
 
 class Table:
@@ -159,7 +159,7 @@ class Table:
             expires_at = max(expires_at, self._index.extended[key])
         value: bytes | Unread | None = self._cache.get(position, length)
         for layer in (self.dirty, self.frozen, self.loaded) if value is None else ():
-            if (record := layer.get(key)) and (record[RECORD_EPOCH], record[RECORD_SEQ]) == (epoch, seq):
+            if (record := layer.get(key)) and version_of(record) == (epoch, seq):
                 value = record[VALUE]  # the TTL may have been refreshed since
                 break
         return Unread(length) if value is None else value, epoch, seq, None if expires_at == NEVER_MS else expires_at
@@ -345,15 +345,10 @@ class Table:
         dirty = self.dirty
         # Deletions have no version to compare. A key that a later batch deletes again must stay dirty.
         deleted = {key for key, record in records.items() if record is None}
-        if not deleted:
-            later = ()
-        deleted_again = {
-            key
-            for logged in later
-            for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True)
-            if outcome in REMOVED
-        }
-        deleted_again &= deleted
+        deleted_again: set[bytes] = set()
+        for logged in later if deleted else ():
+            outcomes = zip(logged.batch.keys, logged.outcomes, strict=True)
+            deleted_again |= deleted & {key for key, outcome in outcomes if outcome in REMOVED}
         for key, record in records.items():
             if key in dirty and dirty[key] == record and key not in deleted_again:
                 del dirty[key]
@@ -365,10 +360,6 @@ class Table:
         flushed, self.frozen = self.frozen, {}
         self.flushes += 1
         return flushed
-
-
-def version_of(record: Known) -> Position:
-    return record[RECORD_EPOCH], record[RECORD_SEQ]
 
 
 def extend(record: tuple[Value, int, int, int | None], at_ms: int) -> tuple[Value, int, int, int | None]:
