@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from bus_kv.core.timers import Timers
@@ -62,11 +62,12 @@ class Component(Protocol):
     def on_deadline(self, now_ns: int) -> None: ...
 
 
+@dataclass(eq=False)
 class TimedComponent:
     """Base class of components whose timers each call a function."""
 
-    def __init__(self, node: Context) -> None:
-        self._node, self.timers = node, Timers[Callable[[], object]]()
+    _node: Context
+    timers: Timers[Callable[[], object]] = field(default_factory=Timers, init=False)
 
     def on_deadline(self, now_ns: int) -> None:
         for callback in self.timers.pop_due(now_ns):

@@ -68,6 +68,7 @@ from nodes.status import reports
 from nodes.status.disk_watch import DiskWatch
 from nodes.status.heartbeats import Beats, HeartbeatSender, Suspicions, report_of
 from nodes.status.map_reader import MapReader
+from nodes.status.prober import PeerProber
 
 Reply = Callable[[dict[str, Any] | BusKVError], None]
 
@@ -129,7 +130,8 @@ class NodeMachine(Context):
         self._slices = Slices(self, calls, self.transport)
         self.requests = Requests(self, effects, disk, replicas, tracer, self.payload, self._slices)
         self.suspicions = Suspicions(self, effects, replicas)
-        self.weights = Weights(self, effects, replicas, calls, self.loads, self._heartbeats.publish)
+        prober = PeerProber(self, effects, replicas, calls)
+        self.weights = Weights(self, effects, prober, self.loads, self._heartbeats.publish)
         sql_source = SqlSource(self, disk, replicas, tracer)
         self.sql = SqlGateway(self, effects, disk, calls, sql_source, self._map_reader, self.stats)
         self.gateway = Gateway(self, effects, replicas, tracer, self.payload, self.requests)
@@ -425,9 +427,8 @@ class NodeMachine(Context):
         before = self.disk.trouble
         self.disk.log_stalled = self.disk.log_stalled if log is None else log
         self.disk.flush_stalled = self.disk.flush_stalled if state is None else state
-        if (
-            before.partition(":")[0] != self.disk.trouble.partition(":")[0]
-        ):  # on a full disk the log may follow the state
+        # On a full disk the log may follow the state.
+        if before.partition(":")[0] != self.disk.trouble.partition(":")[0]:
             self.effects.warn(f"this node {self.disk.trouble or 'can write again'}")
         if bool(before) != bool(self.disk.trouble):
             self.beat()

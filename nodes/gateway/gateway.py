@@ -73,14 +73,8 @@ class Gateway(Router[Caller]):
         payload: PayloadLimits,
         requests: Requests,
     ) -> None:
-        super().__init__(
-            node.config.id,
-            node.config.subjects,
-            node.knobs,
-            node.sizes,
-            timeout_ns=node.answer_within_ns,
-            is_gateway=True,
-        )
+        id, subjects = node.config.id, node.config.subjects
+        super().__init__(id, subjects, node.knobs, node.sizes, timeout_ns=node.answer_within_ns, is_gateway=True)
         self.map = node.map
         self._node, self._requests = node, requests
         self._effects, self._replicas, self._tracer, self._payload = effects, replicas, tracer, payload
@@ -364,10 +358,8 @@ class Gateway(Router[Caller]):
         else:
             epoch = None if pending.to_any_replica else pending.epoch
             request = Request(pending.batch, b"", epoch, deadline_ns, requests.reply)
-            request.is_memory_only, request.is_checked = (
-                pending.is_memory_only,
-                isinstance(pending.handles[0], PlainCaller),
-            )
+            request.is_memory_only = pending.is_memory_only
+            request.is_checked = isinstance(pending.handles[0], PlainCaller)
         request.reply_to = partial(self._on_local_reply, pending, pending.id)
         requests.admit(pending.group, pending.keyspace, request)
 

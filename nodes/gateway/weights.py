@@ -17,17 +17,16 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from bus_kv.core.effects import Effects
 from bus_kv.core.loads import Loads
 from bus_kv.core.machine import CALLS, WEIGHT, Calls, Relay, Subscribe
-from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.shard_map import GroupState, NodeState
-from nodes.context import Context, TimedComponent
+from nodes.context import TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
-from nodes.replica import Replicas
 from nodes.status.prober import PeerProber
 
 SCOPED = ".>"
@@ -58,21 +57,15 @@ LIMIT_KEPT_NS = 600 * SECOND_NS
 _IS_SCOPE = re.compile(r"[A-Za-z0-9_-]{1,64}(\.read)?").fullmatch
 
 
+@dataclass(eq=False)
 class Weights(TimedComponent):
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        replicas: Replicas,
-        calls: NodeCalls,
-        loads: Loads,
-        announce: Callable[[], None],
-    ) -> None:
-        """`announce` publishes a heartbeat at once."""
-        super().__init__(node)
-        self._effects, self._loads = effects, loads
-        self._announce = announce
-        self.prober = PeerProber(node, effects, replicas, calls)
+    _effects: Effects
+    prober: PeerProber
+    _loads: Loads
+    _announce: Callable[[], None]
+    """Publishes a heartbeat at once."""
+
+    def __post_init__(self) -> None:
         self._counts: defaultdict[str, int] = defaultdict(int)
         """Subject -> requests since `_tick_ns`."""
         self._tick_ns = 0
@@ -228,11 +221,10 @@ class Weights(TimedComponent):
                 self._effects.append(Subscribe(WEIGHT, self._node.config.subjects.verb(subject), weight > 0, weight))
                 if not weight:
                     del held[subject]
-        if held != wanted:
-            self.timers.start("step", self._node.now_ns + PAUSE_NS, self._step)
         # The node may freeze at any moment, so the others learn of a weight when it begins to grow.
         announced = {**wanted}
         if held != wanted:
+            self.timers.start("step", self._node.now_ns + PAUSE_NS, self._step)
             announced |= {subject: max(self.queue_weights.get(subject, 0), wanted.get(subject, 0)) for subject in held}
         if announced != self.queue_weights:
             self.queue_weights = announced

@@ -11,6 +11,7 @@ that epoch has every committed entry. A coordinator begins such an epoch when a 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from bus_kv.core.effects import Effects
@@ -19,28 +20,25 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.amnesia import ENDS_KEY, NO_END, Amnesia, AmnesiaByGroup, DurableEnd, amnesia_after, stored_ends
 from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.shard_map import Group
-from nodes.context import Context, TimedComponent
+from nodes.context import TimedComponent
 from nodes.disk import NodeDisk
 from nodes.replica import Replicas
 from nodes.replication.log import ReplicatedLog
 
 
+@dataclass(eq=False)
 class AmnesiaGuard(TimedComponent):
     """Knows in which groups this node has amnesia, and when that ends."""
 
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        disk: NodeDisk,
-        replicas: Replicas,
-        refresh_map: Callable[[Callable[[bool], None]], None],
-        beat: Callable[[], None],
-    ) -> None:
-        """`refresh_map` is `MapReader.refresh`."""
-        super().__init__(node)
-        self._effects, self._disk, self._replicas = effects, disk, replicas
-        self._read_map, self._send_heartbeat = partial(refresh_map, self._on_map_read), beat
+    _effects: Effects
+    _disk: NodeDisk
+    _replicas: Replicas
+    _refresh_map: Callable[[Callable[[bool], None]], None]
+    """`MapReader.refresh`."""
+    _send_heartbeat: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._read_map = partial(self._refresh_map, self._on_map_read)
         self._found: dict[str, DurableEnd] = {}
         """The ends of the logs when the process started."""
         self.correlation = self._effects.next_correlation()

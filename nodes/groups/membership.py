@@ -16,7 +16,7 @@ discarded. `bus-kv oplog --outcome rolled_back` lists those that the group has l
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -31,7 +31,7 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import SEQ, TraceContext
 from bus_kv.protocol.messages.base import bind
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, group_from_document
-from nodes.context import Context, TimedComponent
+from nodes.context import TimedComponent
 from nodes.disk import NodeDisk
 from nodes.groups.amnesia import AmnesiaGuard
 from nodes.groups.snapshot import Snapshots
@@ -41,25 +41,20 @@ from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import Environment
 
 
+@dataclass(eq=False)
 class Membership(TimedComponent):
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        disk: NodeDisk,
-        replicas: Replicas,
-        calls: NodeCalls,
-        tracer: Tracer,
-        amnesia: AmnesiaGuard,
-        transport: Transport,
-        subscriptions: Subscriptions,
-        beat: Callable[[], None],
-    ) -> None:
-        super().__init__(node)
-        self._effects, self._disk, self._replicas = effects, disk, replicas
-        self._calls, self._tracer, self._amnesia = calls, tracer, amnesia
-        self._transport, self._subscriptions, self._send_heartbeat = transport, subscriptions, beat
-        self.snapshots = Snapshots(node, disk, replicas, calls, self.replace)
+    _effects: Effects
+    _disk: NodeDisk
+    _replicas: Replicas
+    _calls: NodeCalls
+    _tracer: Tracer
+    _amnesia: AmnesiaGuard
+    _transport: Transport
+    _subscriptions: Subscriptions
+    _send_heartbeat: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.snapshots = Snapshots(self._node, self._disk, self._replicas, self._calls, self.replace)
         self._deleting: set[str] = set()
 
     # ---- creation ----

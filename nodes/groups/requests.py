@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 from bus_kv.core.counters import OK, Durations, Endpoint
@@ -104,26 +104,23 @@ _OPTIONS = ("shard", "group", "epoch", "atomic", "trace", "handed", "identity", 
 _FIELDS = {*_FORMS, *_OPTIONS, *verbs.CommonFields.__struct_fields__}
 
 
+@dataclass(eq=False)
 class Requests:
     """Admits batches and queries to the replicas, and encodes, counts and sends each reply to a client.
 
     A replica gets only valid requests, whose keys are tokens. The node calls `take_replies` at the end of a turn.
     """
 
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        disk: NodeDisk,
-        replicas: Replicas,
-        tracer: Tracer,
-        payload: PayloadLimits,
-        slices: Slices,
-    ) -> None:
-        self._node, self.slices = node, slices
-        self._effects, self._disk, self._replicas = effects, disk, replicas
-        self._tracer, self._payload = tracer, payload
-        self.request_ids = RequestIds(node.config.secret)
+    _node: Context
+    _effects: Effects
+    _disk: NodeDisk
+    _replicas: Replicas
+    _tracer: Tracer
+    _payload: PayloadLimits
+    slices: Slices
+
+    def __post_init__(self) -> None:
+        self.request_ids = RequestIds(self._node.config.secret)
         self.endpoints: defaultdict[str, Endpoint] = defaultdict(Endpoint)
         self.durations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)
         """Requests to the local replicas, by operation, consistency level and outcome."""
@@ -135,7 +132,7 @@ class Requests:
         self.timers = Timers[Request]()
         """Queries that wait for the disk."""
         self._last_timer = 0
-        text = f"node {node.config.id} has a full inbox; send it again"
+        text = f"node {self._node.config.id} has a full inbox; send it again"
         self._refusals = [
             ({codec: encode_body(codec, e.to_body()) for codec in Codec}, failure_headers(e), e)
             for e in (Overloaded(text), OutcomeUnknown(text))
@@ -340,9 +337,8 @@ class Requests:
         if len(self.timers) >= self._node.knobs.calls_max:
             raise Overloaded("this node has too many pages in progress; send it again")
         needs_flush = isinstance(query, r.HistoryRequest | r.ExportRequest)
-        if (self._disk.flush_stalled and needs_flush) or (
-            self._disk.log_stalled and isinstance(request.query, r.DeletePrefixRequest)
-        ):
+        needs_log = isinstance(query, r.DeletePrefixRequest)
+        if (self._disk.flush_stalled and needs_flush) or (self._disk.log_stalled and needs_log):
             raise self._cannot_write()
         request.timer = self._last_timer = self._last_timer + 1
         self.timers.start(request.timer, request.deadline_ns, request)

@@ -37,11 +37,11 @@ class SubjectScope(NamedTuple):
 
     def set_keyspace(self, fields: dict[str, object]) -> None:
         """Write the keyspace into a body that is not parsed yet. Raises Forbidden if the body names another (K1)."""
-        self._check_keyspaces([fields.setdefault("keyspace", self.keyspace)])
+        self.check([fields.setdefault("keyspace", self.keyspace)], has_writes=False)
         for items in (fields.get("ops"), fields.get("reads")):
             if type(items) is list:
                 maps = [item for item in items if type(item) is dict]
-                self._check_keyspaces([item["keyspace"] for item in maps if "keyspace" in item])
+                self.check([item["keyspace"] for item in maps if "keyspace" in item], has_writes=False)
 
     def check_request(self, verb: str, request: Request, map: ShardMap) -> None:
         """Refuse a write on a read-only subject (K2), and what reveals other keyspaces (K1, K4). Raises Forbidden."""
@@ -50,18 +50,20 @@ class SubjectScope(NamedTuple):
         if not VERBS[verb].has_keyspace:
             raise Forbidden(f"{verb} name keys of all keyspaces; use the subject without a keyspace")
         # A batch or a transaction may consist of reads.
-        self._check_writes(
-            request.batch.has_writes if isinstance(request, DataRequest) else VERBS[verb].access != "read"
-        )
+        has_writes = request.batch.has_writes if isinstance(request, DataRequest) else VERBS[verb].access != "read"
+        self.check((), has_writes)
         if isinstance(request, ReceiptRequest):
             shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
             if shard is not None and shard.keyspace != self.keyspace:
                 raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
 
-    def check(self, keyspaces: Iterable[str], has_writes: bool) -> None:
+    def check(self, keyspaces: Iterable[object], has_writes: bool) -> None:
         """Refuse other keyspaces (K1), and writes on a read-only subject (K2). Raises Forbidden."""
-        self._check_keyspaces(keyspaces)
-        self._check_writes(has_writes)
+        for name in keyspaces:
+            if name != self.keyspace:
+                raise Forbidden(f"this subject is for the keyspace {self.keyspace}, not {name!r}")
+        if has_writes and self.is_read_only:
+            raise Forbidden(f"a subject that ends with .{READ_ONLY} accepts only reads")
 
     def check_batch(self, batch: Batch) -> None:
         """Check a validated columnar batch. Raises Forbidden."""
@@ -72,15 +74,6 @@ class SubjectScope(NamedTuple):
         )
         if TXN_STEP in batch.kinds or has_abort_step:
             raise Forbidden("only nodes send the steps of a transaction")
-
-    def _check_keyspaces(self, names: Iterable[object]) -> None:
-        for name in names:
-            if name != self.keyspace:
-                raise Forbidden(f"this subject is for the keyspace {self.keyspace}, not {name!r}")
-
-    def _check_writes(self, has_writes: bool) -> None:
-        if has_writes and self.is_read_only:
-            raise Forbidden(f"a subject that ends with .{READ_ONLY} accepts only reads")
 
     # ---- replies that describe the cluster omit the other keyspaces (K4) ----
 

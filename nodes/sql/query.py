@@ -29,7 +29,7 @@ from bus_kv.protocol.shard_map import Shard, ShardMap, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX
 from bus_kv.protocol.status import ClusterStats
 from bus_kv.routing.router import being_replaced, keyspace_in_doubt, no_keyspace
-from nodes.context import Context, TimedComponent
+from nodes.context import TimedComponent
 from nodes.disk import NodeDisk
 from nodes.sql import cluster_views
 from nodes.sql.results import SqlResults
@@ -105,21 +105,17 @@ class _Attempt:
         return [s for s in self.map.shards.values() if s.keyspace not in self.map.staged]
 
 
+@dataclass(eq=False)
 class SqlGateway(TimedComponent):
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        disk: NodeDisk,
-        calls: NodeCalls,
-        source: SqlSource,
-        map_reader: MapReader,
-        stats: Callable[[], ClusterStats],
-    ) -> None:
-        super().__init__(node)
-        self._effects, self._disk, self._calls = effects, disk, calls
-        self.source, self.results = source, SqlResults(node)
-        self._map_reader, self._stats = map_reader, stats
+    _effects: Effects
+    _disk: NodeDisk
+    _calls: NodeCalls
+    source: SqlSource
+    _map_reader: MapReader
+    _stats: Callable[[], ClusterStats]
+
+    def __post_init__(self) -> None:
+        self.results = SqlResults(self._node)
         self._queries = 0
         self._attempts: dict[int, _Attempt] = {}
         """By the ticket of their `Sql` effect."""

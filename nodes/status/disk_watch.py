@@ -11,6 +11,7 @@ own, and report whether it was clearly faster (coordinator/groups/failover.py).
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from bus_kv.core.effects import Effects
@@ -18,7 +19,7 @@ from bus_kv.core.machine import Note
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.status import SLOW_DISK, UNREADABLE_DISK
-from nodes.context import Context, TimedComponent
+from nodes.context import TimedComponent
 from nodes.disk import NodeDisk
 from nodes.replica import Replicas
 from nodes.status.heartbeats import Beats
@@ -33,22 +34,18 @@ LASTING = 20
 """That memory does not count against a fault that has lasted for this multiple, which is more than one stall."""
 
 
+@dataclass(eq=False)
 class DiskWatch(TimedComponent):
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        disk: NodeDisk,
-        replicas: Replicas,
-        peers: Beats,
-        oldest_append_ns: Callable[[], int],
-        beat: Callable[[], None],
-    ) -> None:
-        """`oldest_append_ns` returns when the oldest append in flight began, or 0."""
-        super().__init__(node)
-        self._effects, self._disk, self._replicas, self._peers = effects, disk, replicas, peers
-        self._oldest_append_ns, self._send_heartbeat = oldest_append_ns, beat
-        self._limit_ns = node.knobs.disk_slow_ms * MILLISECOND_NS
+    _effects: Effects
+    _disk: NodeDisk
+    _replicas: Replicas
+    _peers: Beats
+    _oldest_append_ns: Callable[[], int]
+    """Returns when the oldest append in flight began, or 0."""
+    _send_heartbeat: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._limit_ns = self._node.knobs.disk_slow_ms * MILLISECOND_NS
         self.disk_fault, self.disk_wait_ms, self.faster_than = "", 0, list[str]()
         """Three fields of the heartbeat."""
         self._due_ns = self._slow_ns = 0

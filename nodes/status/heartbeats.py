@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from bus_kv.core.effects import Effects
@@ -37,20 +38,16 @@ NO_KEEPALIVE = "its followers get no keepalives"
 NO_ACKNOWLEDGEMENT = "its primaries get no acknowledgements"
 
 
+@dataclass(eq=False)
 class HeartbeatSender(TimedComponent):
-    def __init__(
-        self,
-        node: Context,
-        effects: Effects,
-        replicas: Replicas,
-        calls: NodeCalls,
-        heartbeat: Callable[[], Heartbeat],
-        on_unique: Callable[[], None],
-    ) -> None:
-        """`on_unique` is called after `start` if no other process claims this node's id."""
-        super().__init__(node)
-        self._effects, self._replicas, self._calls = effects, replicas, calls
-        self._heartbeat, self._on_unique = heartbeat, on_unique
+    _effects: Effects
+    _replicas: Replicas
+    _calls: NodeCalls
+    _heartbeat: Callable[[], Heartbeat]
+    _on_unique: Callable[[], None]
+    """Called after `start` if no other process claims this node's id."""
+
+    def __post_init__(self) -> None:
         self.is_leaving = False
         """Whether the node has announced its shutdown. Later heartbeats repeat that, or it would seem to be back."""
         self._sent_ns = 0

@@ -123,12 +123,8 @@ def clock_trouble(node: Node) -> str:
 
 
 def unserved_shards(map: ShardMap) -> int:
-    groups = [
-        group.id
-        for group in map.groups.values()
-        if _primary_reasons(map, group, None) or _lack_of_copies(map, group, None)
-    ]
-    return sum([len(map.shards_of(id)) for id in groups])
+    unserved = [g for g in map.groups.values() if _primary_reasons(map, g, None) or _lack_of_copies(map, g, None)]
+    return sum([len(map.shards_of(group.id)) for group in unserved])
 
 
 def missing_replicas(map: ShardMap) -> int:
