@@ -119,6 +119,8 @@ def test_a_return_asks_for_fresh_reports() -> None:
     map = three("213")
     assert nodes_to_poll(map, reporting(map)) == {"n1", "n2"}
     assert nodes_to_poll(three("123"), reporting(three("123"))) == set()
+    both = three("312", "213")
+    assert nodes_to_poll(both, reporting(both)) == {"n1", "n2", "n3"}
 
 
 def test_no_balancer_makes_a_lagging_member_primary() -> None:

@@ -170,6 +170,13 @@ def test_commands_whose_results_do_not_fit_the_entry_are_not_applied(command: Ba
     assert results(primary.do(whole)) == [FAILED] * 4, "the refusal stands although the values would fit now"
 
 
+@pytest.mark.parametrize(("excess", "result"), [(0, b.REPLACED), (1, "OVERLOADED")])
+def test_commands_may_fill_an_entry_to_the_byte(excess: int, result: Any) -> None:
+    room = SIZES.batch - b.ENVELOPE_BYTES - 2 * b.operation_bytes(PREFIX + b"a", None)
+    primary = Primary(a=b"1" * 30_000, b=b"1" * (room - 30_000 + excess))
+    assert results(primary.do(request(1, op("touch", "a"), op("touch", "b")))) == [b.REPLACED, result]
+
+
 def test_the_results_of_repeated_commands_fill_the_reply_too() -> None:
     primary = Primary(a=b"1" * 25_000)
     batch = replace(request(1, *[op("incr", "a", b"1")] * 3), numbers=[1, 2, 3], indexes=())

@@ -385,7 +385,7 @@ def test_a_round_is_confirmed_at_once_and_an_entry_when_it_is_durable() -> None:
     node.receive(entry(1), entry(2))
     node.fsync()
     assert [(ack.match, ack.round, ack.primary_sent_ns) for _, ack in node.sent] == [(0, 0, 0), (0, 1, 7), (2, 1, 7)]
-    for epoch, has_work in [(2, False), (3, True)]:
+    for epoch, has_work in [(1, False), (2, False), (3, True)]:
         assert node.log.follower.on_read_index(m.ReadIndex("g1", epoch, f"t{epoch}", "n1", TO, 2, 0, 0, 0)) == has_work
 
 
@@ -486,6 +486,16 @@ def test_a_restart_keeps_the_promise_and_allows_for_the_holes_of_a_snapshot(base
     assert (node.log.whole_seq, node.log.needs_snapshot) == ((9, True) if base_seq else (0, False))
     node.log.promise(2, "t2")
     assert node.log.take_rows() == ([], row)
+
+
+def test_a_disk_write_that_precedes_a_truncation_makes_no_later_entry_durable() -> None:
+    node = Node()
+    for epoch in (1, 2, 3):
+        node.receive(entry(1, epoch), epoch=epoch)
+        node.log.take_rows()
+    for durable_seq in (0, 0, 1):
+        node.log.on_durable()
+        assert node.log.durable_seq == durable_seq
 
 
 def test_a_damaged_log_is_not_replayed() -> None:

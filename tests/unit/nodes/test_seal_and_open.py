@@ -7,8 +7,10 @@ import pytest
 
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol.entry import DISCARDED, LogEntry, LogRecord
 from bus_kv.protocol.messages.base import Refused
 from bus_kv.protocol.messages.failover import Open, Opened, Seal, Sealed
+from bus_kv.protocol.messages.replication import Entries
 from bus_kv.protocol.shard_map import GroupState
 from bus_kv.subjects import Subjects
 from coordinator.groups.roles import Roles, reconfigured
@@ -108,3 +110,18 @@ def test_a_new_group_opens_with_an_empty_log_at_the_time_of_the_coordinator(node
     request = Open(replace(NEXT, id="g2", last_active=None), (0, 0), ("n1", "i1"), (9000, True))
     assert ask(node, request) == [Opened("g2", 6, "t6")]
     assert (node.replicas["g2"].log.is_active, node.replicas["g2"].log.time_ms) == (True, 9000)
+
+
+def test_a_replica_of_a_deleted_group_with_the_same_id_makes_the_node_read_the_map(node: NodeMachine) -> None:
+    fetches: list[int] = []
+    node.fetch_map = lambda: fetches.append(1)
+    ask(node, opening(created=6, last_active=None))
+    assert fetches
+
+
+def test_a_new_primary_opens_as_soon_as_it_has_fetched_the_newest_log(node: NodeMachine) -> None:
+    log, fetches = node.replicas["g1"].log, list[Any]()
+    log.environment.request = lambda _node, _request, on_reply: fetches.append(on_reply)
+    assert ask(node, Open(NEXT, (5, 1), ("n2", "i2"))) == []
+    fetches.pop()(Entries([LogEntry("g1", 5, 1, 1, (0, 0), 0, [LogRecord(DISCARDED, [])]).encode()], (5, 1)))
+    assert log.last == (6, 2)
