@@ -108,7 +108,7 @@ async def _examine(evidence: Evidence) -> list[Finding]:
             reason, advice = error.reason, error.advice
         except Exception as error:  # such as a reply that this release cannot read
             reason, advice = reason_of(error), "use the same release as the cluster; if this stays, report it as a bug"
-        return [*findings, Finding(name, False, f"not checked: {reason}", advice, unknown=True)]
+        return [*findings, Finding.not_checked(name, reason, advice)]
 
     checks = {
         "nodes": _check_nodes,

@@ -1,6 +1,7 @@
 """One line of `bus-kv doctor`."""
 
 from dataclasses import dataclass
+from typing import Self
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,6 +14,10 @@ class Finding:
     """Nothing has failed, but the layout has a risk. The operator may have chosen it, so the finding is `ok`."""
     unknown: bool = False
     """The check could not run, so the finding is not `ok`."""
+
+    @classmethod
+    def not_checked(cls, check: str, reason: str, advice: str) -> Self:
+        return cls(check, False, f"not checked: {reason}", advice, unknown=True)
 
     @property
     def result(self) -> str:
