@@ -149,14 +149,7 @@ class ChaosCluster(LocalCluster):
         await bus.open()
         try:
             store = bus.map_store(Subjects(self.connection.root).bucket, _REQUEST_TIMEOUT_S)
-            async with in_time("JetStream did not create the map's bucket", 300):
-                while True:
-                    with suppress(TimeoutError):
-                        await asyncio.wait_for(store.prepare(timeout_s=300), _LEADER_DEADLINE_S)
-                        break
-                    # Four in a hundred new clusters of nats-server 2.10 find "no suitable peers" until they restart.
-                    await asyncio.gather(*map(self.kill_server, self.server_names))
-                    await asyncio.gather(*map(self.restart_server, self.server_names))
+            await store.prepare(timeout_s=300)
             if self._shards == 1:
                 return
             first = _first_map(self._shards, self._groups, self.node_ids[0])
