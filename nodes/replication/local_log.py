@@ -282,7 +282,7 @@ class LocalLog:
 
     def mark_committed(self, seq: int) -> None:
         """Note that the log is committed up to `seq`. Applying is deferred, so that replies leave first."""
-        self.commit_seq = max(self.commit_seq, seq)
+        raise NotImplementedError
 
     def apply_committed(self) -> None:
         """Apply the committed entries. Call this before using the state machine."""

@@ -24,7 +24,7 @@ from nodes.groups.failover import Failover
 from nodes.kv.store import Store
 from nodes.kv.table import UNKNOWN
 from nodes.replication.follower import Follower
-from nodes.replication.local_log import LocalLog, Status
+from nodes.replication.local_log import Status
 from nodes.replication.log import Progress, ReplicatedLog
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.state import Group as State
@@ -64,7 +64,7 @@ def commits_without_the_primary_s_disk(monkeypatch: pytest.MonkeyPatch) -> None:
         assert self.progress is not None
         seq = self.progress.quorum(self.progress.match)
         if self.status is Status.ACTIVE and seq >= self.progress.opening:
-            LocalLog.mark_committed(self, seq)
+            self.commit_seq = max(self.commit_seq, seq)
         return honest(self)
 
     honest = ReplicatedLog._commit_and_reply
