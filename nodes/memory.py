@@ -14,7 +14,7 @@ FIXED_MB = 320
 """Python and its libraries, the deduplication window, and the buffers of NATS and of watches."""
 ASSUMED_MB = 4096
 """The memory of a machine that runs without a process, as in the simulator."""
-KEY_BYTES = 72
+KEY_BYTES = 80
 """Memory of a key in both indexes, beyond what grows with its length."""
 TREE_BYTES = 1.625
 """DuckDB's index is a radix tree. It needs this much for each byte of a key that shares no prefix with another."""

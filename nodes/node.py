@@ -566,6 +566,7 @@ class NodeMachine(Context):
             return
         interval_ns = self._heartbeats.interval_ns
         old, self.map = self.map, map
+        self.replicas.set_format(map.format)
         self._transactions.returned.clear()  # a coordinator is active, so the map will show them
         if interval_ns != self._heartbeats.interval_ns:
             self.beat()
@@ -674,6 +675,7 @@ class NodeMachine(Context):
     def restore_map(self, document: dict[str, Any]) -> None:
         """Adopt the map that the log has stored."""
         self.map = self._logged_map = self.gateway.map = shard_map.from_document(document)
+        self.replicas.set_format(self.map.format)
 
     def start(self, now_ns: int) -> None:
         """Check that no other process has this node's id. `_run` follows."""

@@ -26,7 +26,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import EPOCH, SEQ
-from bus_kv.protocol.logged import applied_count
+from bus_kv.protocol.logged import TIMES_FORMAT, applied_count
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges, RangesChange
 from bus_kv.protocol.replies import CountPage, DeletedPage, GroupReply, ImportReply, ScanPage
@@ -555,6 +555,7 @@ class Replicas(dict[str, Replica]):
         self._duckdb_index_bytes = 0
         """The highest estimate so far. Deleted keys leave DuckDB's index late, and leave its blocks half empty."""
         self._write_limits: WriteLimits | None = None
+        self._has_times = False
         self.dirty: dict[str, Replica] = {}
         """The replicas that the end of this turn processes. An acknowledgement or a get that changes no more than a
         number leaves its replica clean."""
@@ -566,7 +567,7 @@ class Replicas(dict[str, Replica]):
 
     def put(self, replica: Replica) -> None:
         self[replica.id] = replica
-        replica.store.limits = self._write_limits
+        replica.store.limits, replica.store.has_times = self._write_limits, self._has_times
         self.share_limits()
         self.use(replica.id)
 
@@ -602,6 +603,11 @@ class Replicas(dict[str, Replica]):
         self._write_limits = limits
         for replica in self.values():
             replica.store.limits = limits
+
+    def set_format(self, format: int) -> None:
+        self._has_times = format >= TIMES_FORMAT
+        for replica in self.values():
+            replica.store.has_times = self._has_times
 
     def use(self, group: str) -> Replica:
         """Apply the replica's committed entries, run its deferred work, mark it dirty and return it."""

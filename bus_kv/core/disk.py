@@ -21,13 +21,15 @@ from bus_kv.protocol.sql import Parameters, Scan
 if TYPE_CHECKING:
     from bus_kv.protocol.imports import Import
 
-Record: TypeAlias = tuple[bytes, int, int, int | None]
+Record: TypeAlias = tuple[bytes, int, int, int | None, int | None]
 """A key's record, with the indexes below. A plain tuple is cheaper to make than a named one."""
 VALUE: Final = 0
 RECORD_EPOCH: Final = 1
 RECORD_SEQ: Final = 2
 EXPIRES_AT: Final = 3
 """A log time in milliseconds, or None."""
+WRITTEN_AT: Final = 4
+"""The log time of the write in milliseconds. None for a record that was written before format 3."""
 Result = TypeVar("Result")
 
 
@@ -339,8 +341,8 @@ class Unread(Struct, frozen=True, gc=False):
         return self.value_bytes
 
 
-RecordRow: TypeAlias = tuple[bytes, bytes | Unread, int, int, int | None]
-"""(key, value, epoch, seq, expires_at)."""
+RecordRow: TypeAlias = tuple[bytes, bytes | Unread, int, int, int | None, int | None]
+"""(key, value, epoch, seq, expires_at, write time)."""
 
 
 @dataclass(slots=True)
@@ -358,8 +360,8 @@ class Lookup(DiskQuery[list[RecordRow]]):
 NEVER_MS = 2**62
 INLINE_BYTES_MAX = 4000
 """A longer value is large, and is stored apart. DuckDB itself moves a value out of its block at 4096 bytes."""
-HEAD = struct.Struct("5q")
-"""The head of a record: value length, epoch, seq, expires_at or NEVER_MS, and position in the cache or 0."""
+HEAD = struct.Struct("6q")
+"""A record's head: value length, epoch, seq, expires_at or NEVER_MS, write time or 0, position in the cache or 0."""
 
 
 class KeyPage(NamedTuple):

@@ -25,6 +25,8 @@ from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
 from bus_kv.protocol.operations import RETURNS_VALUE
 from bus_kv.protocol.transactions import check_steps
 
+TIMES_FORMAT = 3
+"""The first format in which a record has the time of its write."""
 _NOT_APPLIED = bytes(b for b in range(256) if b not in APPLIED)
 
 
@@ -52,6 +54,8 @@ class LoggedBatch:
     """The change in the total size of keys and values. It is logged so that followers need not read old records."""
     trace: TraceContext = ""
     """The primary's span, if a request of the batch is sampled. Each follower adds a child span."""
+    has_times: bool = False
+    """Whether its records keep `time_ms`. It is logged so that all replicas agree, whatever maps they have."""
 
 
 def returned_values(logged: LoggedBatch) -> dict[int, bytes]:
@@ -105,26 +109,29 @@ class _Header(NamedTuple):
     outcomes: bytes
     digests: bytes
     data_bytes: Difference
-    trace: TraceContext = ""
+    trace: TraceContext | None = None
+    has_times: bool = False
 
 
 def write_record(logged: LoggedBatch, raw: bytes) -> LogRecord:
     header: tuple[Any, ...] = (logged.outcomes, logged.digests, logged.data_bytes)
-    if logged.trace:
+    if logged.has_times:
+        header = (*header, logged.trace or None, True)
+    elif logged.trace:
         header = (*header, logged.trace)
     return LogRecord(WRITE, header, raw, seqs_taken(logged.outcomes), logged)
 
 
 def read_write(record: LogRecord, epoch: int, first: int, time_ms: int) -> LoggedBatch:
     """Decode and validate a record. An invalid record in the log would break every restart. Raises MalformedRequest."""
-    outcomes, digests, data_bytes, trace = shaped(record.header, _Header)
+    outcomes, digests, data_bytes, trace, has_times = shaped(record.header, _Header)
     batch = decode_batch(record.body)
     check_logged(batch, outcomes, digests)
     if TXN_STEP in batch.kinds:
         check_steps(batch)
     if record.seqs != seqs_taken(outcomes):
         raise MalformedRequest("a batch takes as many positions as it has changed keys")
-    return LoggedBatch(batch, outcomes, digests, epoch, first, time_ms, data_bytes, trace)
+    return LoggedBatch(batch, outcomes, digests, epoch, first, time_ms, data_bytes, trace or "", has_times)
 
 
 def logged_in(entry: LogEntry) -> Iterator[LoggedBatch]:

@@ -21,8 +21,8 @@ from bus_kv.protocol.batch import Version
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from nodes.memory import LARGE_BYTES, TREE_BYTES, key_memory
 
-Head: TypeAlias = tuple[int, int, int, int, int]
-"""The fields of HEAD: (value length, epoch, seq, expires_at or NEVER_MS, position in the cache or 0)."""
+Head: TypeAlias = tuple[int, int, int, int, int, int]
+"""As in HEAD: value length, epoch, seq, expires_at or NEVER_MS, write time or 0, position in the cache or 0."""
 
 LEAF_BYTES = 288
 """Memory of a leaf and its bound, without its keys and heads."""

@@ -25,7 +25,7 @@ NUMBERS_MAX = 1000
 """Request numbers that a dedup query carries besides those of its oldest request."""
 BLOCKED_BYTES = 128
 """Size of the failure of a blocked get in a reply."""
-_NO_RECORD = (None, 0, 0, None)
+_NO_RECORD = (None, 0, 0, None, None)
 
 
 def get_reply(
@@ -56,7 +56,7 @@ def read_reply(records: list[Known | None], bytes_max: int) -> BatchReply:
     if not all(records):
         outcomes = bytes([b.MISSING if r is None else b.FOUND for r in records])
     columns: Any = zip(*[r or _NO_RECORD for r in records], strict=True)
-    values, epochs, seqs, expires_at = map(list, columns)  # `fit_values` removes Unread values
+    values, epochs, seqs, expires_at, _ = map(list, columns)  # `fit_values` removes Unread values
     reply = BatchReply(outcomes, epochs, seqs, values)
     if expires_at.count(None) < len(records):
         reply.expires_at = {i: at for i, at in enumerate(expires_at) if at is not None}

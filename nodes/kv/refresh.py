@@ -84,7 +84,7 @@ class ExpiriesAtCuts:
             if examined > EXAMINED_MAX:
                 return {"items": items, "next": low}
             examined += 1
-            for key, (_, epoch, seq, expires_at, _) in leaf.items() if leaf.refreshed > after else ():
+            for key, (_, epoch, seq, expires_at, _, _) in leaf.items() if leaf.refreshed > after else ():
                 examined += 1
                 if expires_at == NEVER_MS or not start <= key < end:
                     continue

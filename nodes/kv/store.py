@@ -169,6 +169,8 @@ class Store:
         self.full_node = ""
         """A node of the group that has no memory for new keys, or empty."""
         self.limits: WriteLimits | None = None
+        self.has_times = False
+        """Whether the cluster's format lets new records keep the time of their write."""
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
         self.blocked_reads = BlockedReads(self.locks, knobs.calls_max)
@@ -320,20 +322,23 @@ class Store:
     def _evaluate(self, batch: Batch, records: list[Known | None], seen: dict[int, FirstResult | None]) -> Evaluation:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""
         epoch, first, limits = self.log.epoch, self.log.last[SEQ] + 1, self.limits
+        time_ms, has_times = self.log.clock_ms, self.has_times
         only_puts = batch.kinds.count(b.PUT) == len(records)
         is_plain = only_puts and not (seen or self.locks or batch.conditions or self.full_node)
         if is_plain and not (batch.clients and has_copies(batch)) and not (limits and limits.may_refuse(batch)):
             if limits and (timed := limits.with_ttls(batch)) is not batch:
-                puts = write.evaluate_plain_puts(timed, records, epoch, first, self.log.clock_ms)
+                puts = write.evaluate_plain_puts(timed, records, epoch, first, time_ms, has_times)
                 puts.replacement = timed
                 return puts
-            return write.evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
+            return write.evaluate_plain_puts(batch, records, epoch, first, time_ms, has_times)
         only_refreshes = batch.kinds.count(b.REFRESH) == len(records)
         is_plain = only_refreshes and not (seen or self.locks.end.writers or (batch.clients and has_copies(batch)))
         if is_plain and (evaluation := write.evaluate_refreshes(batch, records)):
             return evaluation
-        position = epoch, first, self.log.clock_ms
-        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.full_node, limits).evaluate()
+        position, locks = (epoch, first, time_ms), self.locks.end
+        return Evaluator(
+            batch, records, position, seen, locks, self.sizes, self.full_node, limits, has_times
+        ).evaluate()
 
     def _committed(self, keys: Sequence[bytes]) -> tuple[list[Any], bool]:
         """Return the committed record of each key (see `Table.get`), and whether all were hot."""
@@ -369,6 +374,7 @@ class Store:
             log.clock_ms,
             evaluation.data_bytes,
             trace,
+            self.has_times,
         )
         if evaluation.replacement is not None:
             logged = write.rewritten(logged, evaluation.replacement)

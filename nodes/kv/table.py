@@ -1,7 +1,7 @@
 """A group's committed data in memory: the head of every record, all unflushed values, and a cache of the others.
 
-A record is (value, epoch, seq, expires_at), where `expires_at` is a log time in milliseconds or None. Its value is
-`Unread` if only the disk has it. None in place of a record marks a key that is known to be absent.
+A record is (value, epoch, seq, expires_at, written_at). The last two are log times in milliseconds, or None. Its value
+is `Unread` if only the disk has it. None in place of a record marks a key that is known to be absent.
 
 `hot` has the records that were used last, as Python objects. Writes go there, and reach the `Index` and the `Cache`
 later: soon if they create or delete a key or have a TTL, and otherwise when they leave `hot`. So frequent overwrites
@@ -23,6 +23,7 @@ from bus_kv.core.disk import (
     RECORD_EPOCH,
     RECORD_SEQ,
     VALUE,
+    WRITTEN_AT,
     Ended,
     Record,
     Unread,
@@ -35,7 +36,7 @@ from nodes.kv.cache import Cache
 from nodes.kv.index import Head, Index
 from nodes.memory import LARGE_BYTES, key_memory
 
-Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
+Known: TypeAlias = tuple[bytes | Unread, int, int, int | None, int | None]
 """A record, with or without its value."""
 Writes: TypeAlias = dict[bytes, Record | None]
 """The newest record of each key. None marks a deleted key."""
@@ -135,12 +136,12 @@ class Table:
         head = self._index.get(key)
         if head is None:
             return UNKNOWN if self.unindexed and self.unindexed.has(key) and key not in self._absent else None
-        length, epoch, seq, expires_at, position = head
+        length, epoch, seq, expires_at, written_at, position = head
         if (value := self._cache.get(position, length)) is None:
             return self.record_of(key, head)
         if key in self._index.extended:
             expires_at = max(expires_at, self._index.extended[key])
-        record = value, epoch, seq, None if expires_at == NEVER_MS else expires_at
+        record = value, epoch, seq, None if expires_at == NEVER_MS else expires_at, written_at or None
         if next(self._admissions):
             self.hot[key] = record
             self._hot_bytes += RECORD_BYTES + len(key) + length
@@ -154,7 +155,7 @@ class Table:
         """Return the record of a key with this head in the index. The key must not be urgent."""
         if hot := self.hot.get(key):
             return hot
-        length, epoch, seq, expires_at, position = head
+        length, epoch, seq, expires_at, written_at, position = head
         if key in self._index.extended:
             expires_at = max(expires_at, self._index.extended[key])
         value: bytes | Unread | None = self._cache.get(position, length)
@@ -162,7 +163,8 @@ class Table:
             if (record := layer.get(key)) and version_of(record) == (epoch, seq):
                 value = record[VALUE]  # the TTL may have been refreshed since
                 break
-        return Unread(length) if value is None else value, epoch, seq, None if expires_at == NEVER_MS else expires_at
+        ends_ms = None if expires_at == NEVER_MS else expires_at
+        return Unread(length) if value is None else value, epoch, seq, ends_ms, written_at or None
 
     def apply(self, writes: Writes, logged: Sequence[LoggedBatch], keys: int, data_bytes: int) -> None:
         """Make the writes of one committed entry visible. `keys` and `data_bytes` are the changes of the totals."""
@@ -196,7 +198,7 @@ class Table:
             if at_ms > pending.get(key, 0):
                 pending[key] = at_ms
                 if (record := hot.get(key)) and (record[EXPIRES_AT] or NEVER_MS) < at_ms:
-                    hot[key] = record[VALUE], record[RECORD_EPOCH], record[RECORD_SEQ], at_ms
+                    hot[key] = record[VALUE], record[RECORD_EPOCH], record[RECORD_SEQ], at_ms, record[WRITTEN_AT]
         index.note_refreshed(extended, position)
         # The disk may give an unindexed key its old TTL, so such a key stays.
         excess = len(index.extended) - self._hot_bytes_max // RECORD_BYTES
@@ -251,9 +253,9 @@ class Table:
                 if self.unindexed.has(key):
                     self._absent.add(key)
             else:
-                value, epoch, seq, expires_at = record
+                value, epoch, seq, expires_at, written_at = record
                 position = add(value) if type(value) is bytes else 0
-                heads[key] = HEAD.pack(len(value), epoch, seq, expires_at or NEVER_MS, position)
+                heads[key] = HEAD.pack(len(value), epoch, seq, expires_at or NEVER_MS, written_at or 0, position)
         self._index.update(heads)
 
     # ---- keys in order ----
@@ -362,15 +364,17 @@ class Table:
         return flushed
 
 
-def extend(record: tuple[Value, int, int, int | None], at_ms: int) -> tuple[Value, int, int, int | None]:
+def extend(
+    record: tuple[Value, int, int, int | None, int | None], at_ms: int
+) -> tuple[Value, int, int, int | None, int | None]:
     """Return the record after a refresh until `at_ms`. A refresh never shortens a TTL, and gives none."""
-    value, epoch, seq, expires_at = record
-    return record if expires_at is None or expires_at >= at_ms else (value, epoch, seq, at_ms)
+    value, epoch, seq, expires_at, written_at = record
+    return record if expires_at is None or expires_at >= at_ms else (value, epoch, seq, at_ms, written_at)
 
 
 def is_expired(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended]) -> bool:
     """Return whether a record has expired at this log time, or had expired before log time was set back."""
-    _, epoch, _, expires_at = record
+    _, epoch, _, expires_at, _ = record
     return expires_at is not None and (
         expires_at <= time_ms
         or any([epoch < p.epoch and expires_at <= p.time_ms and p.ranges.has(key) for p in set_back])

@@ -93,7 +93,9 @@ class _Added(Struct):
         return added
 
 
-def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, first: int, time_ms: int) -> Evaluation:
+def evaluate_plain_puts(
+    batch: Batch, records: list[Known | None], epoch: int, first: int, time_ms: int, has_times: bool
+) -> Evaluation:
     """Evaluate new puts without conditions, in bulk. `records` has the current record of each key."""
     before = dict(zip(batch.keys, records, strict=True))
     outcomes = bytes([b.REPLACED]) * len(records)
@@ -104,7 +106,7 @@ def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, f
             outcomes = bytes(
                 outcomes[i] if first_at.setdefault(key, i) == i else b.REPLACED for i, key in enumerate(batch.keys)
             )
-    writes = _plain_writes(batch, epoch, first, time_ms)
+    writes = _plain_writes(batch, epoch, first, time_ms, has_times)
     added = data_bytes_added(writes, before)
     return Evaluation(writes, outcomes, added, BatchReply(outcomes, epoch, first))
 
@@ -131,17 +133,19 @@ class Evaluator:
         sizes: Sizes,
         full_node: str = "",
         limits: WriteLimits | None = None,
+        has_times: bool = False,
     ) -> None:
         """Prepare to evaluate the batch at `position` in the log: epoch, first seq and time.
 
         `records` and `locks` are the state at that position. `seen` is the result of `DedupWindow.seen`.
         If the group has a `full_node`, no request may raise its number of keys and large values.
+        `has_times` is that of the `LoggedBatch`.
         """
         count = len(batch)
         self.batch = self._original = batch
         self.before = dict(zip(batch.keys, records, strict=True))
         self.seen, self._locks, self._sizes = seen, locks, sizes
-        self._full_node, self._limits = full_node, limits
+        self._full_node, self._limits, self._has_times = full_node, limits, has_times
         self._added: dict[int, _Added] = {}
         """By operation. It stays empty unless a limit needs it."""
         self._reports_growth = False
@@ -248,7 +252,7 @@ class Evaluator:
         if kind in b.DELETING:
             self.writes[key], outcome = None, b.PURGED_ABSENT if record is None else b.DELETED
         else:
-            self.writes[key] = _put_record(self.batch, i, self.epoch, self.seq, self.time_ms)
+            self.writes[key] = _put_record(self.batch, i, self.epoch, self.seq, self.time_ms, self._has_times)
             outcome = b.CREATED if record is None else b.REPLACED
         self.logged[i] = outcome
         self._set_result(i, (self.epoch, self.seq), outcome)
@@ -513,7 +517,7 @@ class Evaluator:
             if write is not None and write.outcome in b.APPLIED and write.version < first.version:
                 if batch.kinds[j] != b.PUT:
                     break  # the full result of a command is not stored either
-                self._set_found(i, _put_record(batch, j, *write.version, write.run.time_ms))
+                self._set_found(i, _put_record(batch, j, *write.version, write.run.time_ms, self._has_times))
                 return
         if record is not None and version_of(record) < first.version:
             self._set_found(i, record)
@@ -632,28 +636,29 @@ def logged_writes(*batches: LoggedBatch) -> Writes:
         if not (puts or applied_count(logged.outcomes)):
             continue
         if puts == len(batch.keys):
-            writes |= _plain_writes(batch, logged.epoch, seq, logged.time_ms)
+            writes |= _plain_writes(batch, logged.epoch, seq, logged.time_ms, logged.has_times)
             continue
         for i, outcome in enumerate(logged.outcomes):
             if outcome in b.REMOVED:
                 writes[batch.keys[i]] = None
             elif outcome in b.APPLIED:
-                writes[batch.keys[i]] = _put_record(batch, i, logged.epoch, seq, logged.time_ms)
+                writes[batch.keys[i]] = _put_record(batch, i, logged.epoch, seq, logged.time_ms, logged.has_times)
             seq += outcome in b.APPLIED
     return writes
 
 
-def _plain_writes(batch: Batch, epoch: int, first: int, time_ms: int) -> Writes:
+def _plain_writes(batch: Batch, epoch: int, first: int, time_ms: int, has_times: bool) -> Writes:
     seqs = range(first, first + len(batch.keys))
     expires_at = b.expiries_ms(batch, time_ms) if batch.ttls_ms else repeat(None)
-    records: Iterable[Any] = zip(batch.values, repeat(epoch), seqs, expires_at, strict=False)
+    written_at = repeat(time_ms if has_times else None)
+    records: Iterable[Any] = zip(batch.values, repeat(epoch), seqs, expires_at, written_at, strict=False)
     return dict(zip(batch.keys, records, strict=True))
 
 
-def _put_record(batch: Batch, i: int, epoch: int, seq: int, time_ms: int) -> Record:
+def _put_record(batch: Batch, i: int, epoch: int, seq: int, time_ms: int, has_times: bool) -> Record:
     value, ttl_ms = batch.values[i], batch.ttls_ms.get(i)
     assert value is not None
-    return (value, epoch, seq, None if ttl_ms is None else b.expiry_ms(ttl_ms, time_ms))
+    return value, epoch, seq, None if ttl_ms is None else b.expiry_ms(ttl_ms, time_ms), time_ms if has_times else None
 
 
 def data_bytes_added(writes: Writes, before: Mapping[bytes, Known | None]) -> int:

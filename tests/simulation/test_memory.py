@@ -9,7 +9,7 @@ from tests.simulation.simulator.shape import Layout
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
 from tests.simulation.stage import Stage
 
-FITTING = 99
+FITTING = 98
 """Keys of 4,000 bytes that fit into 1 MiB, in both indexes."""
 
 

@@ -160,14 +160,14 @@ class State:
         return sorted(rows)
 
     def heads(self, ranges: Ranges = ALL_TOKENS, group: str = "g1", count: int = 1000) -> list[Any]:
-        """Return (key, value length, epoch, seq, expires_at) of all keys, from a walk with pages of `count`."""
+        """Return (key, value length, epoch, seq, expires_at, write time) of all keys, from pages of `count`."""
         walk, found = 0, list[Any]()
         while ranges:
             walk, end, keys, heads = self.ask(KeysIn(group, ranges, count, walk))
             assert len(keys) <= count
             assert all(ranges[0] <= key < end <= ranges[1] for key in keys)
-            for key, (*head, expires_at, _) in zip(keys, HEAD.iter_unpack(heads), strict=True):
-                found.append((key, *head, None if expires_at == NEVER_MS else expires_at))
+            for key, (*head, expires_at, written_at, _) in zip(keys, HEAD.iter_unpack(heads), strict=True):
+                found.append((key, *head, None if expires_at == NEVER_MS else expires_at, written_at or None))
             ranges -= Ranges([ranges[0], end])
         return found
 
@@ -235,7 +235,7 @@ class State:
                 parts = with_large(cursor, rows) if table in IS_LARGE else [rows]
                 return [(*row.values(),) for part in parts for row in part.to_pylist()]
 
-        rows = read("kv", "key, value, epoch, seq, expires_at", "key")
+        rows = read("kv", "key, value, epoch, seq, expires_at, NULL AS time_ms", "key")
         oplog = "epoch, seq, time_ms, op, key, value, client, number, outcome"
         requests = "client, first, last, outcomes, epoch, first_seq, time_ms"
         assert len(dict.fromkeys(key for key, *_ in rows)) == len(rows)
@@ -267,6 +267,7 @@ class Writer:
         self.group, self.ranges = group, ranges
         self.on_disk = Contents()
         self.epoch = 3
+        self.has_times = False
         self._tickets = 0
 
     def flush(self, *batches: Batch | tuple[Batch, bytes], time_ms: int = 1000, expires_at: int | None = None) -> Flush:
@@ -280,14 +281,17 @@ class Writer:
                 assert expires_at > time_ms, "a negative TTL would mean an absolute time"
                 lives = dict.fromkeys(range(len(batch)), expires_at - time_ms)
                 batch = replace(batch, ttls_ms=lives)
-            logged.append(LoggedBatch(batch, outcomes, b.digests(batch), self.epoch, seq + 1, time_ms))
+            position = self.epoch, seq + 1, time_ms
+            logged.append(LoggedBatch(batch, outcomes, b.digests(batch), *position, has_times=self.has_times))
             for i, outcome in enumerate(outcomes):
                 if outcome in b.APPLIED:
                     seq += 1
                     put, ttl_ms = batch.kinds[i] == b.PUT, batch.ttls_ms.get(i)
                     ends_ms = None if ttl_ms is None else b.expiry_ms(ttl_ms, time_ms)
                     written[batch.keys[i]] = kv[batch.keys[i]] = (
-                        (batch.values[i], self.epoch, seq, ends_ms) if put else None
+                        (batch.values[i], self.epoch, seq, ends_ms, time_ms if self.has_times else None)
+                        if put
+                        else None
                     )
                     self._log(batch, i, outcome, seq, time_ms)
             seq = logged[-1].first + seqs_taken(outcomes) - 1

@@ -83,7 +83,7 @@ class OnDisk(Alone):
 
     def __init__(self, values: dict[bytes, bytes], **knobs: Any) -> None:
         self.disk = Group()
-        self.disk.rows = {key: (seq, (value, 1, seq, None)) for seq, (key, value) in enumerate(values.items(), 1)}
+        self.disk.rows = {key: (seq, (value, 1, seq, None, None)) for seq, (key, value) in enumerate(values.items(), 1)}
         data_bytes = sum(len(key) - PREFIX_BYTES + len(value) for key, value in values.items())
         self.disk.mark = Watermark(1, len(values), 0, len(values), data_bytes, ranges=ALL_TOKENS)
         super().__init__(Knobs(**knobs), Recovered(self.disk.mark))

@@ -169,7 +169,7 @@ class Reader:
         rows: list[Row] = [(key, disk.Unread(length), *rest) for key, length, *rest in heads]
         rows += self._read_keys("value", query.whole)
         large = [row for row in rows if row[1] is None]
-        values = read_large(self._cursor, [(key, epoch, seq) for key, _, epoch, seq, _ in large])
+        values = read_large(self._cursor, [(key, epoch, seq) for key, _, epoch, seq, *_ in large])
         # A value that is gone was overwritten meanwhile, and the sender knows that.
         rows += [(key, value, *rest) for (key, _, *rest), value in zip(large, values, strict=True)]
         return [row for row in rows if row[1] is not None]
@@ -181,7 +181,7 @@ class Reader:
             own = keys if row_set.is_alone else [*filter(row_set.reach.has, keys)]
             for at in range(0, len(own), self._lookup_keys):
                 wanted = key_among(own[at : at + self._lookup_keys])
-                statement = f"SELECT key, {value}, epoch, seq, expires_at FROM {row_set.table} WHERE {wanted}"
+                statement = f"SELECT key, {value}, epoch, seq, expires_at, NULL FROM {row_set.table} WHERE {wanted}"
                 rows += self._fetch(statement, [])
         return rows
 
@@ -229,7 +229,7 @@ class Reader:
         (start, range_end, *_), records = walk.ranges, records_in(self._holding.row_sets)
         if records and start >= walk.section_end:
             walk.section_end = min([end for end in walk.section_ends if end > start])
-            head = f"[value_bytes, epoch, seq, coalesce(expires_at, {disk.NEVER_MS}), 0]::BIGINT[5] AS head"
+            head = f"[value_bytes, epoch, seq, coalesce(expires_at, {disk.NEVER_MS}), 0, 0]::BIGINT[6] AS head"
             section = within(walk.ranges & Ranges([start, walk.section_end]))
             statement = f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
             walk.rows = self._cursor.sql(statement).to_arrow_table()

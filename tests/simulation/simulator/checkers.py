@@ -211,7 +211,8 @@ def replayed(log: list[Logged], position: Version = END) -> dict[bytes, Record]:
         if operation.value is None:
             records.pop(operation.key, None)
         else:
-            records[operation.key] = (operation.value, *operation.version, operation.expires_by(position))
+            written_at = operation.time_ms if operation.has_time else None
+            records[operation.key] = (operation.value, *operation.version, operation.expires_by(position), written_at)
     return records
 
 

@@ -37,6 +37,8 @@ class Logged(history.Logged):
     is_purge: bool = False
     gained_seq: int = 0
     """Seq of the GAIN that brought the operation to this group; 0 if it was written here."""
+    has_time: bool = False
+    """Whether its record keeps `time_ms`."""
     refreshes: list[tuple[Version, int]] = field(default_factory=list, compare=False)
     """The end of each entry that has refreshed this version, and the time until which."""
 
@@ -261,6 +263,7 @@ def _applied(logged: LoggedBatch) -> Iterator[Logged]:
             expires_at=expires_at,
             time_ms=logged.time_ms,
             is_purge=batch.kinds[i] == b.PURGE,
+            has_time=logged.has_times,
         )
 
 

@@ -109,7 +109,8 @@ class Group:
     def _import(self, logged: Import) -> None:
         for seq, row in enumerate(decode_chunk(logged.chunk).to_pylist(), logged.first):
             if (token := logged.prefix + row["key"]) not in self.rows:
-                self._add_rows([(token, (0, (row["value"], logged.epoch, seq, row["expires_at"] or None)))])
+                record = row["value"], logged.epoch, seq, row["expires_at"] or None, row.get("time_ms") or None
+                self._add_rows([(token, (0, record))])
                 self._count(1, 1, len(row["key"]) + len(row["value"]))
 
     def _give(self, detached: Group) -> Watermark:
@@ -266,7 +267,8 @@ class Group:
         keys = sorted(key for key in records if ranges[0] <= key < ranges[1])
         keys, end = keys[: query.count], min([ranges[1], *keys[query.count :]])
         heads = [
-            HEAD.pack(len(v), epoch, seq, ends or NEVER_MS, 0) for v, epoch, seq, ends in map(records.__getitem__, keys)
+            HEAD.pack(len(v), epoch, seq, ends or NEVER_MS, at or 0, 0)
+            for v, epoch, seq, ends, at in map(records.__getitem__, keys)
         ]
         self._walk = (number, ranges - Ranges([ranges[0], end]), records)
         return KeyPage(number, end, keys, b"".join(heads))

@@ -45,11 +45,13 @@ class Primary:
             batch = self.locks.with_prepared_writes(batch)
         records, seen = [*map(self.records.get, batch.keys)], self.window.seen(batch, None)
         at, size = (EPOCH, self.seq, self.time_ms), self._size()
-        result = Evaluator(batch, records, at, seen, self.locks.end, SIZES, self.full_node, self.limits).evaluate()
+        result = Evaluator(
+            batch, records, at, seen, self.locks.end, SIZES, self.full_node, self.limits, True
+        ).evaluate()
         self.records |= result.writes
         assert result.data_bytes == self._size() - size
         if {*result.outcomes} != {b.REPEATED}:
-            logged = LoggedBatch(batch, result.outcomes, b.digests(batch), *at)
+            logged = LoggedBatch(batch, result.outcomes, b.digests(batch), *at, has_times=True)
             logged = rewritten(logged, result.replacement) if result.replacement else logged
             assert logged_writes(logged) == result.writes
             assert len(logged.batch.encode()) <= SIZES.batch
@@ -122,7 +124,7 @@ def test_each_operation_sees_the_earlier_ones_of_its_batch() -> None:
 
 def test_puts_and_refreshes_in_bulk_have_the_same_results_as_one_by_one() -> None:
     primary, puts = Primary(a=b"1"), request(1, *[op("put", key, b"22", 5) for key in "abcb"])
-    bulk = evaluate_plain_puts(puts, [*map(primary.records.get, puts.keys)], EPOCH, primary.seq, primary.time_ms)
+    bulk = evaluate_plain_puts(puts, [*map(primary.records.get, puts.keys)], EPOCH, primary.seq, primary.time_ms, True)
     reply = primary.do(puts)
     assert (bulk.outcomes, bulk.reply.versions(), bulk.writes) == (reply.outcomes, reply.versions(), primary.records)
     refresh = request(2, op("refresh", ttl_ms=9, at=reply.version(0)))

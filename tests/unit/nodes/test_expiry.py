@@ -158,8 +158,8 @@ def test_a_counter_has_at_most_the_largest_ttl_after_log_time_is_set_back(alone:
 
 def test_a_set_back_concerns_only_earlier_records_of_its_ranges() -> None:
     set_back = [Ended(2, 1000, Ranges([b"a", b"m"]))]
-    assert not is_expired(b"z", (b"", 1, 9, 1000), 5, set_back), "it comes from another log"
-    assert is_expired(b"k", (b"", 1, 9, 1000), 5, set_back)
-    assert not is_expired(b"k", (b"", 1, 9, 1001), 5, set_back)
-    assert not is_expired(b"k", (b"", 2, 3, 6), 5, set_back), "it was written since"
-    assert not is_expired(b"k", (b"", 1, 1, None), 5, set_back)
+    assert not is_expired(b"z", (b"", 1, 9, 1000, None), 5, set_back), "it comes from another log"
+    assert is_expired(b"k", (b"", 1, 9, 1000, None), 5, set_back)
+    assert not is_expired(b"k", (b"", 1, 9, 1001, None), 5, set_back)
+    assert not is_expired(b"k", (b"", 2, 3, 6, None), 5, set_back), "it was written since"
+    assert not is_expired(b"k", (b"", 1, 1, None, None), 5, set_back)

@@ -75,7 +75,7 @@ SIZES = Sizes(1 << 20)
 @pytest.mark.parametrize("count", [1, 2, 60, 1000, SIZES.operations])
 @pytest.mark.parametrize("value_bytes", [0, 1, 100, 1000, 1777, 19_000, 20_000, 300_000, SIZES.value])
 def test_gets_are_answered_as_far_as_a_reply_goes(count: int, value_bytes: int) -> None:
-    record = (b"v" * value_bytes, 2**33, 2**60, 2**41)
+    record = (b"v" * value_bytes, 2**33, 2**60, 2**41, 2**41)
     reply = read_reply([record] * count, SIZES.entry)
     body = encode_cbor({"batch": reply.to_wire()})
     assert len(body) <= SIZES.message
@@ -86,7 +86,7 @@ def test_gets_are_answered_as_far_as_a_reply_goes(count: int, value_bytes: int) 
 
 
 def test_an_unread_value_is_not_answered() -> None:
-    records = [(b"v", 1, 5, None), (Unread(1), 1, 6, 9000), None, (Unread(0), 0, 0, None)]
+    records = [(b"v", 1, 5, None, 70), (Unread(1), 1, 6, 9000, 80), None, (Unread(0), 0, 0, None, None)]
     reply = read_reply([*records], SIZES.entry)
     assert reply.outcomes == bytes([b.FOUND, b.UNANSWERED, b.MISSING, b.UNANSWERED])
     assert reply.values == [b"v", None, None, None]

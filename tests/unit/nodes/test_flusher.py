@@ -211,7 +211,7 @@ def test_flushed_records_are_freed_in_bounded_steps(sizes: list[int]) -> None:
     def writes(number: int, size: int) -> Writes:
         keys = [b"%d/%d" % (number, i) for i in range(size)]
         held.update(keys)
-        return {key: (Value(key), 1, 1, None) for key in keys}
+        return {key: (Value(key), 1, 1, None, None) for key in keys}
 
     for number, size in enumerate(sizes):
         garbage.append(writes(number, size))

@@ -276,7 +276,8 @@ def test_history_and_watches_show_the_client_and_the_ttl_of_each_write(primary: 
     history = primary.state.ask(HistoryOf("g1", PREFIX + b"a", None, 9, 999))
     assert [f"{client}:{number}" for *_, client, number in history] == [shown[3], shown[1]]
     assert [record[3] for record in primary.state.contents("g1").kv.values()] == [None, 1070, None, None, 2000]
-    assert primary.store.latest([PREFIX + b"d", PREFIX + b"e"])[0] == [(b"", 1, 6, None), (b"", 1, 7, 2000)]
+    records, _ = primary.store.latest([PREFIX + b"d", PREFIX + b"e"])
+    assert records == [(b"", 1, 6, None, None), (b"", 1, 7, 2000, None)]
 
 
 def test_the_results_of_commands_and_long_names_fit_into_the_record(primary: Primary) -> None:

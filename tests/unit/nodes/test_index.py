@@ -30,7 +30,7 @@ def test_the_index_agrees_with_a_sorted_dictionary(seed: int, leaf_keys_max: int
     pick, index, model = random.Random(seed), Index(leaf_keys_max), dict[bytes, Head]()
 
     def head() -> Head:
-        return pick.randrange(8000), 1, pick.randrange(2**40), pick.choice([NEVER_MS, pick.randrange(1, 1000)]), 0
+        return pick.randrange(8000), 1, pick.randrange(2**40), pick.choice([NEVER_MS, pick.randrange(1, 1000)]), 0, 0
 
     for _ in range(150):
         start, end = map(key_of, sorted(pick.sample(range(400), 2)))
@@ -69,23 +69,23 @@ def test_many_new_keys_in_one_leaf_do_not_move_each_other(monkeypatch: pytest.Mo
         moved.append(len(keys) - at)
         return at
 
-    index = index_of({key_of(9999): (1, 1, 1, NEVER_MS, 0)})
+    index = index_of({key_of(9999): (1, 1, 1, NEVER_MS, 0, 0)})
     monkeypatch.setattr("nodes.kv.index.bisect_left", place)
-    index.update(dict.fromkeys(map(key_of, range(1000)), HEAD.pack(1, 1, 1, NEVER_MS, 0)))
+    index.update(dict.fromkeys(map(key_of, range(1000)), HEAD.pack(1, 1, 1, NEVER_MS, 0, 0)))
     assert moved == [1] * 1000
 
 
 def test_deleted_keys_return_their_memory() -> None:
-    heads = dict.fromkeys(map(key_of, range(5000)), (1, 1, 1, NEVER_MS, 0))
+    heads = dict.fromkeys(map(key_of, range(5000)), (1, 1, 1, NEVER_MS, 0, 0))
     index = index_of(heads, 96)
-    assert 48 * len(heads) < index.bytes < 60 * len(heads)
+    assert 56 * len(heads) < index.bytes < 68 * len(heads)
     for key in random.Random(1).sample([*heads], 4950):
         index.update({key: b""})
     assert index.bytes < 5000
 
 
 def test_an_expired_key_comes_again_until_it_is_deleted() -> None:
-    index = index_of({b"held": (1, 1, 1, 100, 0), b"later": (1, 1, 2, 110, 0)})
+    index = index_of({b"held": (1, 1, 1, 100, 0, 0), b"later": (1, 1, 2, 110, 0, 0)})
     assert (index.take_expired(99, 9), index.take_expired(100, 9), index.take_expired(109, 9)) == ([], [b"held"], [])
     assert index.take_expired(110, 9) == [b"held", b"later"], "a key that stays delays no other"
     index.update({b"later": b""})
@@ -95,6 +95,6 @@ def test_an_expired_key_comes_again_until_it_is_deleted() -> None:
 def test_a_replica_that_takes_no_expired_keys_does_not_pile_them_up() -> None:
     index = Index(4)
     for expires_at in range(10_000, 0, -1):
-        index.update({b"key": HEAD.pack(1, 1, 1, expires_at, 0)})
+        index.update({b"key": HEAD.pack(1, 1, 1, expires_at, 0, 0)})
     assert len(index._due) < 10
     assert index.take_expired(1, 9) == [b"key"]

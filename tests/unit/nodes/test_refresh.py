@@ -143,7 +143,7 @@ def test_another_refresh_under_a_used_id_is_refused(alone: Alone, change: dict[s
 
 def test_a_refresh_reads_no_value_and_survives_an_older_page_of_keys() -> None:
     started = OnDisk(dict.fromkeys(KEYS, b"v"), cache_bytes=1)
-    started.disk.rows = {key: (at, (*record[:3], 1050)) for key, (at, record) in started.disk.rows.items()}
+    started.disk.rows = {key: (at, (*record[:3], 1050, None)) for key, (at, record) in started.disk.rows.items()}
     started.store.end_turn(is_primary=True)
     [(query, on_page)] = started.asked
     assert isinstance(query, KeysIn)
@@ -189,7 +189,7 @@ def test_a_cut_keeps_its_ttls_and_names_only_the_leaves_that_were_refreshed(alon
 @pytest.mark.parametrize("is_refreshed", [False, True])
 def test_after_a_start_a_cut_names_keys_only_if_the_group_has_had_a_refresh(is_refreshed: bool) -> None:
     before = OnDisk(dict.fromkeys(KEYS, b"v"))
-    before.disk.rows = {key: (at, (*record[:3], 1050)) for key, (at, record) in before.disk.rows.items()}
+    before.disk.rows = {key: (at, (*record[:3], 1050, None)) for key, (at, record) in before.disk.rows.items()}
     before.answer_all()
     after = before.log.last
     if is_refreshed:

@@ -61,7 +61,7 @@ def test_a_flush_only_raises_ttls(state: State, writer: Writer, others: int) -> 
     timed = puts(keys(0, 1, 2), ttls_ms={0: 5000, 1: 5000, 2: 5000})
     state.do(writer.flush(timed, puts(keys(*range(3, 4 + others)))))
     state.do(writer.flush(refreshing(keys(0, 3), 9000), refreshing(keys(1), 1)))
-    assert [record[-1] for record in state.records(keys(0, 1, 2, 3))] == [10_000, 6000, 6000, None]
+    assert [record[4] for record in state.records(keys(0, 1, 2, 3))] == [10_000, 6000, 6000, None]
 
 
 def test_a_flush_of_few_refreshes_reads_no_other_keys(
@@ -178,7 +178,7 @@ def test_a_lookup_finds_existing_keys(state: State, writer: Writer) -> None:
     wanted = keys(*range(500, 1500))
     rows = state.records(wanted)
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
-    assert sorted(rows)[0] == (*keys(500), b"v", 3, 501, 5000)
+    assert sorted(rows)[0] == (*keys(500), b"v", 3, 501, 5000, None)
     rows = state.ask(Lookup("g1", wanted, []))
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
     assert sorted(rows)[0] == (*keys(500), Unread(1), 3, 501, 5000)

@@ -35,7 +35,7 @@ ROUNDING_BYTES = 1 << 20
 def test_the_estimate_covers_the_index_of_duckdb(shape: str) -> None:
     (count, make), chance, index = SHAPES[shape], random.Random(1), Index(64)
     keys = tokens(*[make(chance, i) for i in range(count)])
-    index.update(dict.fromkeys(keys, HEAD.pack(0, 1, 1, NEVER_MS, 0)))
+    index.update(dict.fromkeys(keys, HEAD.pack(0, 1, 1, NEVER_MS, 0, 0)))
     with duckdb.connect(config={"threads": 1}) as db:
         db.execute(f"CREATE TABLE kv ({KV_COLUMNS})")
         db.register("keys", pa.table({"key": keys}))
