@@ -131,7 +131,7 @@ class Refreshes:
                 raise Violation(f"R14: the log lacks an acknowledged refresh of {version}")
         for reading in self._readings:
             log = [op for op in logs.log if reading.start <= op.key < reading.end and op.version <= reading.until]
-            for token, (_, epoch, seq, expires_at) in replayed(log, reading.until).items():
+            for token, (_, epoch, seq, expires_at, _) in replayed(log, reading.until).items():
                 before = by_version[epoch, seq].expires_by(reading.after)
                 if reading.found.get((token, (epoch, seq)), before) != expires_at and not logs.had_ended(
                     (epoch, seq), reading.until

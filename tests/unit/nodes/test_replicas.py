@@ -105,4 +105,4 @@ def test_a_follower_applies_entries_together_or_when_it_is_used(trio: Trio) -> N
     assert follower.next_deadline_ns() <= trio.now_ns + APPLY_NS
     replicas = Replicas(Budget.of(Knobs()), {})
     replicas.put(follower)
-    assert [*follower.store.table.hot.values()] == [(b"2", 1, before + 2, None)]
+    assert [*follower.store.table.hot.values()] == [(b"2", 1, before + 2, None, None)]

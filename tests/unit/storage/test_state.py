@@ -181,7 +181,7 @@ def test_a_lookup_finds_existing_keys(state: State, writer: Writer) -> None:
     assert sorted(rows)[0] == (*keys(500), b"v", 3, 501, 5000, None)
     rows = state.ask(Lookup("g1", wanted, []))
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
-    assert sorted(rows)[0] == (*keys(500), Unread(1), 3, 501, 5000)
+    assert sorted(rows)[0] == (*keys(500), Unread(1), 3, 501, 5000, None)
 
 
 def test_a_lookup_does_not_wait_for_a_page(state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
