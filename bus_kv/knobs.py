@@ -97,6 +97,8 @@ class InternalKnobs:
     """Retry interval of a request for a snapshot chunk."""
     checkpoint_interval_s: float = 300.0
     """Longest time between DuckDB checkpoints. The log keeps all entries since the last checkpoint."""
+    scrub_after_s: float = 600.0
+    """How long a coordinator is active before it begins a scrub by itself. A cluster that has just started is busy."""
     client_attempt_ms: int = 2000
     """The Python client resends a message after this long without a reply."""
     client_pause_ms_max: int = 500
@@ -197,6 +199,15 @@ class Knobs(InternalKnobs):
     """Smallest difference in operations per second between nodes that balancing corrects."""
     snapshot_bytes_per_s: int = 32 << 20
     """Rate limit of a learner that fetches a snapshot."""
+
+    # ---- For operators: scrubs and repairs ----
+
+    scrub_share: float = 0.05
+    """The fraction of its time in which a node checks its files during the daily scrub."""
+    scrub_urgent_share: float = 0.25
+    """The same during `bus-kv scrub`."""
+    repair_pause_s: float = 24 * 3600.0
+    """A node that is damaged again this soon after a repair is left to the operator."""
 
     # ---- For operators: autoscaling ----
 

@@ -36,7 +36,9 @@ from coordinator.context import CoordinatorConfig, CoordinatorContext
 from coordinator.groups.detector import Detector, Monitor
 from coordinator.groups.failover import Failovers, groups_below_min_quorum, next_groups, nodes_to_poll
 from coordinator.groups.log_ends import LogEndRecorder
+from coordinator.groups.repair import leaving_for_repair, with_repairs
 from coordinator.groups.roles import new_epochs, with_write_quorums
+from coordinator.groups.scrub import Comparisons, with_scrubs
 from coordinator.lease import Lease
 from coordinator.placement import Placement
 from coordinator.shards.handoff import HandoffDriver, with_finished_handoffs, with_shard_moves
@@ -74,6 +76,7 @@ class CoordinatorMachine:
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
         self._failovers = Failovers(context)
         self._log_ends = LogEndRecorder(context)
+        self._comparisons = Comparisons(context)
         self._range_orders = RangeOrders(context)
         self._handoffs = HandoffDriver(view, context.calls.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, context.query, config.max_payload_bytes)
@@ -229,6 +232,7 @@ class CoordinatorMachine:
             self._admin.check(self.map, now_ns)  # first, so that a finished change is not repeated
             self._reconcile()
             self._send_orders()
+            self._comparisons.drive(self.map)
         self._admin.check(self.map, now_ns)
         effects = self._context.effects.copy()
         self._context.effects.clear()
@@ -302,6 +306,7 @@ class CoordinatorMachine:
         if old is not None and old.map_version > map.map_version:
             view.memory.remember(old)  # the store has lost data (R10)
         view.memory.set_cluster(map)
+        view.leaving = leaving_for_repair(map)
         view.settings = self._detector.settings = settings_of(map, self.knobs)
         if old is None or old.map_version != map.map_version:
             context.timers.start("ask_nodes", now_ns, self._poll_nodes)
@@ -372,6 +377,8 @@ class CoordinatorMachine:
         context.timers.start_once("ask_nodes", now_ns, self._poll_nodes)
         waited_ns = now_ns - self._monitor.first_heartbeat_ns
         self._view.work.layout_due = waited_ns >= int(self.knobs.layout_wait_s * SECOND_NS)
+        active_ns = now_ns - self._detector.active_since_ns
+        self._view.scrubs.may_begin = self.lease.active and active_ns >= self.knobs.scrub_after_s * SECOND_NS
         # The compare-and-set of a dead coordinator may succeed late, and is then not announced.
         context.map_is_stale |= now_ns - self._store_replied_ns >= interval_ns
         if self.map is not None:
@@ -447,6 +454,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
     map = with_finished_handoffs(map, view)
     map = without_unused(map, view)
     map = with_autoscaling(map, view)
+    map = with_repairs(with_scrubs(map, view), view)
     if map is old:
         return old
     map = with_write_quorums(old, map)

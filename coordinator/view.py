@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import exp
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.admin_replies import StoreServers
+from bus_kv.protocol.admin_replies import ScrubFinding, StoreServers
 from bus_kv.protocol.amnesia import Amnesia
 from bus_kv.protocol.codec import Count, Text
+from bus_kv.protocol.integrity import DamageKind, GroupScrub
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport, Run
 from bus_kv.protocol.ranges import Handoff, Ranges
 from bus_kv.protocol.settings import Settings
@@ -251,7 +252,9 @@ class Observations:
     full: set[str] = field(default_factory=set)
     """Nodes whose disk is full."""
     faulty: set[str] = field(default_factory=set)
-    """Nodes whose disk hangs, is slow or cannot be read."""
+    """Nodes whose disk hangs, is slow or is damaged."""
+    damaged: dict[str, DamageKind] = field(default_factory=dict)
+    """Those of them that report damage."""
     slow: set[str] = field(default_factory=set)
     """Those of them whose writes have to wait."""
     quarantined: set[str] = field(default_factory=set)
@@ -367,6 +370,19 @@ class Work:
 
 
 @dataclass(slots=True)
+class Scrubs:
+    """How this coordinator's comparisons of replicas stand. groups/scrub.py keeps it."""
+
+    may_begin: bool = False
+    """Whether the coordinator has been active for `scrub_after_s`."""
+    results: dict[str, GroupScrub] = field(default_factory=dict)
+    """Those that the map lacks yet."""
+    number: int = 0
+    findings: list[ScrubFinding] = field(default_factory=list)
+    """What the scrub with this `number` has found."""
+
+
+@dataclass(slots=True)
 class MapMemory:
     """What is known of the map apart from the store, in case the store loses it (R10). admin/recovery.py uses it."""
 
@@ -408,6 +424,17 @@ class ClusterView(Observations):
     attempts: Attempts = field(default_factory=Attempts)
     work: Work = field(default_factory=Work)
     memory: MapMemory = field(default_factory=MapMemory)
+    scrubs: Scrubs = field(default_factory=Scrubs)
+    leaving: set[Member] = field(default_factory=set)
+    """The disks that leave their groups for a repair, according to the stored map."""
+
+    def severity(self, node: str) -> int:
+        """Rank a node by its damage, from 0 for none. One that leaves for its repair ranks highest."""
+        if node not in self.damaged:
+            return 0
+        kinds = get_args(DamageKind)
+        is_leaving = any(member.node == node for member in self.leaving)
+        return 1 + (len(kinds) if is_leaving else kinds.index(self.damaged[node]))
 
     def is_behind(self, map: ShardMap) -> bool:
         """Return whether a node has seen a newer map, or a replica knows more than this map (R10)."""

@@ -33,6 +33,7 @@ from bus_kv.protocol.messages.heartbeat import HEARTBEAT_REQUEST, PROBE, Heartbe
 from bus_kv.protocol.messages.inbox import TO_NODE, Hello, Present, ToNode
 from bus_kv.protocol.messages.recovery import Copies, Copy, ListCopies, Remember, Remembered
 from bus_kv.protocol.messages.replication import Fetch, Fetched, Noted, Notices, RolledBack
+from bus_kv.protocol.messages.scrub import Compare, FetchSums
 from bus_kv.protocol.messages.shards import AwaitDetached, ChangeRanges, CountKeys, FindMiddle, KeyCount, Middle
 from bus_kv.protocol.messages.snapshot import FetchChunk
 from bus_kv.protocol.messages.sql import SqlBegin, SqlEnd, SqlFetch, SqlFetchPage
@@ -47,6 +48,7 @@ from nodes.groups.failover import Failover
 from nodes.groups.handoff import Handoffs
 from nodes.groups.snapshot import Snapshots
 from nodes.groups.transport import Transport
+from nodes.integrity.scrub import Scrubs
 from nodes.kv.index import Index
 from nodes.replica import Replica, Replicas
 from nodes.replication.follower import reply_to_fetch
@@ -69,6 +71,7 @@ class Dispatcher:
     sql: SqlGateway
     feeds: Feeds
     pauses: Pauses
+    scrubs: Scrubs
     heartbeat: Callable[[bool], Heartbeat]
 
     def on_message(self, message: Received) -> None:
@@ -114,6 +117,10 @@ class Dispatcher:
                 self._on_count(request, reply)
             case FindMiddle():
                 self._on_middle(request, reply)
+            case Compare():
+                self.scrubs.on_compare(request, reply)
+            case FetchSums():
+                self.scrubs.on_fetch(request, reply)
             case Drain():
                 self.pauses.on_drain(request, reply)
             case Stop():

@@ -57,6 +57,8 @@ from nodes.groups.requests import Requests
 from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
+from nodes.integrity.damage import DamageGuard
+from nodes.integrity.scrub import Scrubs
 from nodes.kv.request import ReplyTo
 from nodes.memory import Budget
 from nodes.payload import PayloadLimits
@@ -127,6 +129,8 @@ class NodeMachine(Context):
         self.disk_watch = DiskWatch(
             self, effects, disk, replicas, self.peers, lambda: self._appended[0][1] if self._appended else 0, self.beat
         )
+        self.damage_guard = DamageGuard(self, effects, replicas, self.beat)
+        self._scrubs = Scrubs(self, disk, replicas, self.beat)
         self._slices = Slices(self, calls, self.transport)
         self.requests = Requests(self, effects, disk, replicas, tracer, self.payload, self._slices)
         self.suspicions = Suspicions(self, effects, replicas)
@@ -156,6 +160,7 @@ class NodeMachine(Context):
             sql=self.sql,
             feeds=self._watches.feeds,
             pauses=pauses,
+            scrubs=self._scrubs,
             heartbeat=self.heartbeat,
         )
         self.express = self._dispatcher.express
@@ -168,6 +173,7 @@ class NodeMachine(Context):
             self.membership,
             self.amnesia_guard,
             self.disk_watch,
+            self._scrubs,
             self.requests,
             self.suspicions,
             self.weights,
@@ -232,8 +238,8 @@ class NodeMachine(Context):
             case machine.MaintenanceFailed(reason):
                 self._maintenance_failure = reason
                 self._log_problems()
-            case machine.ReadFailed(reason):
-                self.disk_watch.on_read_failed(reason)
+            case machine.Damaged(damage):
+                self.damage_guard.report(damage)
             case machine.Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
@@ -326,7 +332,7 @@ class NodeMachine(Context):
             if log.is_active and replica.store.locks:
                 self._transactions.watch(replica.id)
             is_readable = log.follower.fresh_ns > 0 and log.applied_seq >= log.whole_seq
-            role = (self.is_running, log.status, log.promised, log.group, is_readable)
+            role = (self.is_running, log.status, log.promised, log.group, is_readable, replica.differs)
             if role != replica.role:
                 replica.role = role
                 role_changes += self._role_change(replica)
@@ -551,6 +557,7 @@ class NodeMachine(Context):
         self._heartbeats.on_stored(map)
         self.membership.on_stored(map)
         self._handoffs.on_stored(map)
+        self.damage_guard.on_stored(map)
         self._map_reader.on_answer(stored.correlation, stored.failure, map.map_version)
 
     def _on_delta(self, change: MapDelta) -> None:
@@ -580,6 +587,8 @@ class NodeMachine(Context):
             self.membership.on_map(map)
             self._handoffs.on_map(old, map)
             self.weights.on_map()
+            self.damage_guard.on_map(old, map)
+            self._scrubs.follow_map()
         self._resize()
         self.limits.update()
         self.gateway.on_map(map, self.now_ns)
@@ -617,6 +626,8 @@ class NodeMachine(Context):
             disk_fault=self.disk_watch.disk_fault,
             disk_wait_ms=self.disk_watch.disk_wait_ms,
             faster_than=[*self.disk_watch.faster_than],
+            damage=self.damage_guard.damage,
+            check=self._scrubs.check,
             leaving=self._heartbeats.is_leaving,
             cluster=self.map.cluster,
             machines=config.machines(),
@@ -699,6 +710,7 @@ class NodeMachine(Context):
         self.beat()
         self.suspicions.start()
         self.disk_watch.start()
+        self._scrubs.follow_map()
 
     def leave(self, now_ns: int) -> None:
         """Step down and announce the shutdown. The next primaries decide the fate of uncommitted entries."""

@@ -1,13 +1,17 @@
-"""A node process: opens and checks the files, connects to NATS, replays the log, serves, and drains."""
+"""A node process: opens and checks the files, connects to NATS, replays the log, serves, and drains.
+
+A repair moves damaged files aside, and the same process then begins again with new ones.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -20,7 +24,7 @@ from bus_kv.protocol.codec import SEQ
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_detached
 from bus_kv.protocol.shard_map import stored_map
-from bus_kv.protocol.status import Health
+from bus_kv.protocol.status import DAMAGE_TROUBLE, Health
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
@@ -41,8 +45,10 @@ from nodes.groups.handoff import lacks_detached_range
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
 from nodes.node import NodeMachine
-from nodes.storage.log import START_EMPTY, DiskError, NodeLog
-from nodes.storage.space import SpaceMeter
+from nodes.repair import await_reset
+from nodes.storage.damage import NOTE_NAME, DamagedFiles, DiskError, move_aside, read_note
+from nodes.storage.log import START_EMPTY, NodeLog, lock_directory
+from nodes.storage.space import SpaceMeter, disk_space
 from nodes.storage.state.file import STATE_NAME, set_aside
 from nodes.storage.state.store import StateStore
 from observability.metrics import exported
@@ -67,17 +73,51 @@ class NodeOptions(ServerOptions):
 async def serve_node(options: NodeOptions, stop: asyncio.Event) -> int:
     """Run a node until `stop` or until it has to halt. Raises ProcessError, BusUnreachable, CredentialsRefused."""
     log.info("bus_kv %s: node %s, data in %s", bus_kv.__version__, options.id, options.data)
-    async with contextlib.AsyncExitStack() as stack:
-        try:
+    try:
+        while incarnation := await _serve_files(options, stop):
+            with _locked(options.data):
+                log.warning("moved the damaged files to %s; starting anew", move_aside(options.data, incarnation))
+            options = replace(options, rebuild=False)
+    except DiskError as error:
+        raise ProcessError(str(error)) from None
+    return 0
+
+
+async def _serve_files(options: NodeOptions, stop: asyncio.Event) -> str:
+    """Serve with the files that are there. Return their incarnation if a repair replaces them, or "" at the end."""
+    cluster = ""
+    try:
+        async with contextlib.AsyncExitStack() as stack:
             node_log = NodeLog(options.data, options.id)
             stack.push_async_callback(asyncio.to_thread, node_log.close)
+            cluster = node_log.cluster()
             state = _open_state(options, node_log)
             stack.push_async_callback(asyncio.to_thread, state.close)
             space = SpaceMeter(options.data, lambda: state.reusable_bytes)
             stack.callback(space.close)
-            return await NodeProcess(options, node_log, state, space).run(stop)
-        except DiskError as error:
-            raise ProcessError(str(error)) from None
+            is_reset = await NodeProcess(options, node_log, state, space).run(stop)
+            return node_log.incarnation if is_reset else ""
+    except DamagedFiles as error:
+        if options.rebuild:  # the operator has chosen another remedy
+            raise
+        damaged = error
+
+    async def why_not_ready() -> list[str]:
+        return [f"it {DAMAGE_TROUBLE}: {damaged.damage.reason}"]
+
+    source = Source("bus_kv-node", options.id, bus_kv.__version__)
+    with _locked(options.data):
+        async with exported(source, tuple, options.metrics_port, why_not_ready):
+            return await await_reset(options, damaged, cluster, disk_space(options.data, 0).fraction, stop)
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    lock = lock_directory(directory)
+    try:
+        yield
+    finally:
+        os.close(lock)
 
 
 class NodeProcess:
@@ -94,14 +134,16 @@ class NodeProcess:
         self._buses = self._bus, self._requests, self._refreshes
         self._metadata = {"node": options.id, "root": self._subjects.root}
         """What service discovery shows."""
+        self._disk_failure: DiskError | None = None
         self._machine: NodeMachine
         self._driver: Driver
 
-    async def run(self, stop: asyncio.Event) -> int:
+    async def run(self, stop: asyncio.Event) -> bool:
+        """Return whether the node has ended for a repair. Also raises DiskError."""
         try:
             for bus in self._buses:
                 if not await unless_stopped(bus.open(), stop):
-                    return 0
+                    return False
             log.info("connected to NATS at %s", self._options.connection.addresses)
             store = self._bus.map_store(self._subjects.bucket, self._store_timeout_s)
             document = await check_cluster_format(store, self._log.map_version())
@@ -112,7 +154,10 @@ class NodeProcess:
             read = partial(readings, self._machine, self._driver, self._log, self._state, self._space)
             probe = partial(self._why_not_ready, stop)
             async with exported(source, read, self._options.metrics_port, probe):
-                return await self._serve(stop)
+                await self._serve(stop)
+            return self._machine.damage_guard.is_reset
+        except ProcessError as error:
+            raise self._disk_failure or error from None
         finally:
             for bus in reversed(self._buses):
                 await bus.close()
@@ -147,6 +192,7 @@ class NodeProcess:
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
         self._state.history_ms = self._machine.limits.history_ms
+        self._state.format = lambda: self._log.format
         self._state.memory.planned_mb = lambda: self._machine.replicas.duckdb_mb
         self._driver = Driver(
             self._machine,
@@ -186,6 +232,7 @@ class NodeProcess:
             groups = {row.group for row in self._log.replicas()}
             _check_forgotten(self._log, groups, self._state.marks())
             self._state.keep_only(groups)
+            self._state.check_counts()
             self._machine.amnesia_guard.groups.update(self._log.amnesia)
             marks, clients = self._state.marks(), self._state.clients()
             self._machine.disk.detached_ranges.update({n: m for n, m in marks.items() if is_detached(n) and m.last})
@@ -195,7 +242,9 @@ class NodeProcess:
                 self._restore_replica(row, marks.get(row.group, Watermark()), clients.get(row.group, ()))
                 _check_detached_ranges(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
-            raise ProcessError(f"the log {self._log.path} is damaged ({error}); {START_EMPTY}") from None
+            raise DamagedFiles(f"the log {self._log.path} is damaged ({error})", START_EMPTY) from None
+        if damage := read_note(self._options.data):
+            self._machine.damage_guard.report(damage)
 
     def _restore_replica(self, row: ReplicaRow, mark: Watermark, clients: Clients) -> None:
         _check_end(self._log, row, mark)
@@ -209,7 +258,7 @@ class NodeProcess:
             "group %s restored up to seq %d, %d of them from the state", row.group, replica.log.last[SEQ], mark.last
         )
 
-    async def _serve(self, stop: asyncio.Event) -> int:
+    async def _serve(self, stop: asyncio.Event) -> None:
         id, driver, subjects = self._options.id, self._driver, self._subjects
         await self._bus.receive_replies(driver.offer)
         driver.listen("node", subjects.node_inbox(id))
@@ -227,7 +276,6 @@ class NodeProcess:
         self._service().start()
         checks = self._bus.follow_max_payload(self._options.knobs.max_payload_check_s)
         await run_server(self._driver, stop, self._leave, checks)
-        return 0
 
     async def _leave(self) -> None:
         """Stop accepting requests, finish those in flight, and send a last heartbeat."""
@@ -282,6 +330,7 @@ class NodeProcess:
         self._driver.wake()
 
     def _on_disk_failure(self, error: DiskError) -> None:
+        self._disk_failure = self._disk_failure or error
         self._driver.halt = Halt(1, str(error))
         self._driver.offer(AppendCompleted(0))
 
@@ -296,6 +345,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
             _check_start(node_log, row.group, Watermark(), row.base_seq)
             _check_detached_ranges(node_log, row.group, {})
         aside = set_aside(options.data)
+        (options.data / NOTE_NAME).unlink(missing_ok=True)
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
     can_replay = partial(_can_replay, node_log)
     return StateStore(options.data, node_log.incarnation, options.knobs, can_replay, node_log.format)
@@ -330,10 +380,10 @@ def _check_start(node_log: NodeLog, group: str, mark: Watermark, base_seq: int =
     start = max(_start_of(node_log, group, mark.last), base_seq)
     if start != mark.last:
         state = f"the state ends at {mark.last}" if mark.last else "a new state is empty"
-        raise DiskError(
-            f"the log {node_log.path} of group {group} starts after seq {start}, but {state}; "
+        raise DamagedFiles(
+            f"the log {node_log.path} of group {group} starts after seq {start}, but {state}",
             f"restore the matching {STATE_NAME} (a file that was set aside is named "
-            f"{STATE_NAME}.<n>.damaged), or {START_EMPTY}"
+            f"{STATE_NAME}.<n>.damaged), or {START_EMPTY}",
         )
 
 
@@ -343,22 +393,23 @@ def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Watermark) -> None:
     # A snapshot empties the log before the state, so a crash may leave an old state with an empty log.
     from_snapshot = not end and mark.last <= row.base_seq
     if end < mark.last and not from_snapshot:
-        raise DiskError(
-            f"the log {node_log.path} of group {group} ends at {end}, but the state at "
-            f"{mark.last}: the log is an older copy; restore the matching one, or {START_EMPTY}"
+        raise DamagedFiles(
+            f"the log {node_log.path} of group {group} ends at {end}, but the state at {mark.last}: "
+            "the log is an older copy",
+            f"restore the matching one, or {START_EMPTY}",
         )
 
 
 def _check_forgotten(node_log: NodeLog, groups: set[str], marks: dict[str, Watermark]) -> None:
     """Raise DiskError if the log has forgotten a whole group of the state. It would otherwise pass for deleted."""
     if lost := [id for id in node_log.amnesia if id not in groups and marks.get(id, Watermark()).last]:
-        raise DiskError(f"the log {node_log.path} is damaged (it has lost group {lost[0]}); {START_EMPTY}")
+        raise DamagedFiles(f"the log {node_log.path} is damaged (it has lost group {lost[0]})", START_EMPTY)
 
 
 def _check_detached_ranges(node_log: NodeLog, group: str, marks: dict[str, Watermark]) -> None:
     """Raise DiskError if the log gains a detached range that the state lacks. Its rows are never in the log."""
     if lacks_detached_range(node_log.entries(group, after=marks.get(group, Watermark()).last), marks):
-        raise DiskError(
-            f"group {group} has taken over shards whose data is not in its log {node_log.path}; "
-            f"restore the matching {STATE_NAME}, or {START_EMPTY}"
+        raise DamagedFiles(
+            f"group {group} has taken over shards whose data is not in its log {node_log.path}",
+            f"restore the matching {STATE_NAME}, or {START_EMPTY}",
         )

@@ -26,6 +26,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import EPOCH, SEQ
+from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.logged import TIMES_FORMAT, applied_count
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges, RangesChange
@@ -75,6 +76,8 @@ class Replica:
         """The fraction of a snapshot that has arrived."""
         self.key_memory_max: int | None = None
         """See `ReplicaReport.key_memory_max`."""
+        self.differs = False
+        """Whether records of this node are missing or outdated. The replica then replicates, but serves no client."""
         self.has_deferred = False
         """Whether the last `end_turn` has left work for `run_deferred`."""
         self.role: tuple[object, ...] = ()
@@ -211,6 +214,8 @@ class Replica:
     @property
     def serves_at_one(self) -> bool:
         """Whether this is the primary, or a member with complete data. Learners and former members do not serve."""
+        if self.differs:
+            return False
         if not self.log.has_followed:
             return self.log.is_active
         return self.log.is_whole and self._own in self.log.group.members
@@ -300,7 +305,7 @@ class Replica:
     def next_deadline_ns(self) -> int:
         if self._to_defer or self._next_turn:
             return self.log.now_ns
-        expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
+        expiry_ns = self._expiry.next_ns() if self.log.is_active and not self.differs else NEVER_NS
         return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -309,7 +314,7 @@ class Replica:
         steps, self._next_turn = self._next_turn, []
         for step in steps:
             step()
-        if self.log.is_active:
+        if self.log.is_active and not self.differs:  # it would delete a key for an outdated TTL on all replicas
             self._expiry.expire()
 
     # ---- queries: scan, history, receipt, import ----
@@ -555,7 +560,8 @@ class Replicas(dict[str, Replica]):
         self._duckdb_index_bytes = 0
         """The highest estimate so far. Deleted keys leave DuckDB's index late, and leave its blocks half empty."""
         self._write_limits: WriteLimits | None = None
-        self._has_times = False
+        self._has_times = self._differ = False
+        self.on_damage: Callable[[Damage], None] = lambda _: None
         self.dirty: dict[str, Replica] = {}
         """The replicas that the end of this turn processes. An acknowledgement or a get that changes no more than a
         number leaves its replica clean."""
@@ -568,6 +574,8 @@ class Replicas(dict[str, Replica]):
     def put(self, replica: Replica) -> None:
         self[replica.id] = replica
         replica.store.limits, replica.store.has_times = self._write_limits, self._has_times
+        replica.differs = self._differ
+        replica.store.loader.on_missing = partial(self.report_difference, replica, "lacks a record of its index")
         self.share_limits()
         self.use(replica.id)
 
@@ -603,6 +611,16 @@ class Replicas(dict[str, Replica]):
         self._write_limits = limits
         for replica in self.values():
             replica.store.limits = limits
+
+    def report_difference(self, replica: Replica, what: str) -> None:
+        if self.get(replica.id) is replica:  # otherwise its rows were deleted
+            self.on_damage(Damage("differs", f"its state of group {replica.id} {what}"))
+
+    def stop_serving(self) -> None:
+        """See `Replica.differs`."""
+        self._differ = True
+        for group in self:
+            self.use(group).differs = True
 
     def set_format(self, format: int) -> None:
         self._has_times = format >= TIMES_FORMAT

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from bus_kv.client.arguments import Text, as_bytes, as_key, as_many, check_scope
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
-from bus_kv.protocol.admin_replies import RebalancePlan
+from bus_kv.protocol.admin_replies import RebalancePlan, ScrubStatus
 from bus_kv.protocol.batch import LEFT_OUT, LeftOut, Sizes
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import (
@@ -72,6 +72,14 @@ class Administration:
     async def map(self, *, cached: bool = False, timeout_s: float | None = None) -> PublicMap:
         """Return the current shard map from the store or, if `cached`, a node's copy, which may be outdated."""
         return shaped(await self.call("map", {"cached": True} if cached else {}, timeout_s=timeout_s), PublicMap)
+
+    async def scrub(self, *, begin: bool = True, timeout_s: float | None = None) -> ScrubStatus:
+        """Begin a scrub, and return at once: all nodes check their files, and the replicas of each group are compared.
+
+        With `begin=False`, only describe the last scrub. Repeat that until `scrub.is_running` is false. Raises
+        PreconditionFailed before `bus-kv upgrade finish`.
+        """
+        return shaped(await self.admin("scrub", {"begin": begin}, timeout_s=timeout_s), ScrubStatus)
 
     async def create_keyspace(
         self,

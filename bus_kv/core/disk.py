@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Typ
 from msgspec import Struct
 
 from bus_kv.protocol.amnesia import AmnesiaByGroup
+from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
 from bus_kv.protocol.messages.snapshot import ChunkCursor
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges
 from bus_kv.protocol.sql import Parameters, Scan
@@ -51,6 +53,8 @@ class Failed:
     reason: str
     code: str = ""
     """Only for `Sql`: the code of the error that the user gets."""
+    is_damage: bool = False
+    """Whether the files are damaged there, so that a retry is in vain."""
 
 
 @dataclass(slots=True)
@@ -294,6 +298,8 @@ class Flushed(NamedTuple):
     """The watermark of the detached range that the flush gives."""
     clients: Clients = ()
     """Those of the detached range that the flush takes."""
+    sums: list[BucketSum] | None = None
+    """For `Flush.compared`. None if they cannot be computed."""
 
 
 @dataclass(slots=True)
@@ -330,6 +336,8 @@ class Flush(DiskQuery[Flushed]):
     """The size of the flushed entries in the log, in bytes."""
     imports: list[Import] = field(default_factory=list)
     """They precede the batches, and create the keys that are absent. The state adds those to the watermark's totals."""
+    compared: SumsWanted | None = None
+    """The state sums the records after this flush, and before the next."""
 
 
 class Unread(Struct, frozen=True, gc=False):
@@ -349,7 +357,8 @@ RecordRow: TypeAlias = tuple[bytes, bytes | Unread, int, int, int | None, int | 
 class Lookup(DiskQuery[list[RecordRow]]):
     """Read records by key, in any order. Absent keys are omitted.
 
-    The records of `heads` have `Unread` as their value. The sender bounds the size of the values of `whole`.
+    The records of `heads` have `Unread` as their value. Those of `whole` lack their expiry and write time, which the
+    sender knows. The sender bounds the size of their values.
     """
 
     group: str
@@ -525,6 +534,8 @@ class StateChunk(NamedTuple):
     chunk: bytes
     following: ChunkCursor | None
     """None after the last chunk."""
+    is_unreadable: bool = False
+    """The next row is damaged. The chunk is empty, and `following` is where it should have begun."""
 
 
 @dataclass(slots=True)
@@ -595,6 +606,8 @@ class Load(DiskQuery[None]):
     """In the first load: the tokens that the chunks may contain."""
     later: Sequence[bytes] = ()
     """The next chunks of the table. One transaction for several is much cheaper."""
+    is_merged: bool = False
+    """Whether the table has been loaded from another source before. The newer version of a record stays."""
 
 
 @dataclass(slots=True)
@@ -602,6 +615,38 @@ class Drop(DiskQuery[None]):
     """Remove a deleted group or a detached range from the state."""
 
     group: str
+
+
+# ---- damage ----
+
+
+class FilesChecked(NamedTuple):
+    fraction: float
+    """1 at the end of the pass."""
+    wrong: list[bytes]
+    """Tokens of the rows with a wrong checksum so far."""
+    took_ns: int = 0
+
+
+@dataclass(slots=True)
+class CheckFiles(DiskQuery[FilesChecked]):
+    """Take one short step of a pass over the log and the state. What it finds arrives as `Damaged`."""
+
+    is_first: bool
+
+
+@dataclass(slots=True)
+class NoteDamage:
+    """Record the damage in the data directory, so that the next process knows it too. No event follows."""
+
+    damage: Damage
+
+
+@dataclass(slots=True)
+class DeleteOldFiles:
+    """Delete the files of an earlier incarnation, which a repair has moved aside. No event follows."""
+
+    incarnation: str
 
 
 PointQuery: TypeAlias = (
@@ -618,4 +663,4 @@ PointQuery: TypeAlias = (
 )
 ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
 StateWrite: TypeAlias = Flush | Load | Drop
-StateEffect: TypeAlias = StateWrite | PointQuery | Sql | Feed | ScanStep
+StateEffect: TypeAlias = StateWrite | PointQuery | Sql | Feed | ScanStep | CheckFiles | NoteDamage | DeleteOldFiles

@@ -17,10 +17,11 @@ from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Answered, Append, DiskQuery, Feed, Trim
+from bus_kv.core.disk import Answered, Append, DeleteOldFiles, DiskQuery, Feed, NoteDamage, Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.codec import Count, Text, TraceContext
+from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.sql import Condition
 
@@ -113,10 +114,10 @@ class MaintenanceFailed(Struct):
     reason: str
 
 
-class ReadFailed(Struct):
-    """The disk has answered a read of the state with an I/O error."""
+class Damaged(Struct):
+    """A read of a file has found wrong contents, or has got an I/O error."""
 
-    reason: str
+    damage: Damage
 
 
 class Checkpointed(Struct):
@@ -148,7 +149,7 @@ Event: TypeAlias = (
     | Answered
     | FlushStalled
     | MaintenanceFailed
-    | ReadFailed
+    | Damaged
     | Checkpointed
     | RowsWanted
 )
@@ -288,6 +289,8 @@ Effect: TypeAlias = (
     | Span
     | Trim
     | Feed
+    | NoteDamage
+    | DeleteOldFiles
     | DiskQuery[Any]
 )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from bus_kv.protocol.codec import EPOCH
+from bus_kv.protocol.integrity import Repair, RepairStep
 from bus_kv.protocol.messages.events import (
     FORCED,
     ClusterOperation,
@@ -105,6 +106,25 @@ def fraction_copied(last_seq: int | None, of_snapshot: float | None, commit_seq:
     if not commit_seq or last_seq is None:
         return None
     return round(min(max(last_seq / commit_seq, of_snapshot or 0.0), 1.0), 3)
+
+
+# ---- a repair in words ----
+
+REPAIR_STEPS: dict[RepairStep, str] = {
+    "waiting": "its repair waits",
+    "leaving": "it leaves its groups",
+    "resetting": "it moves its files aside",
+    "copying": "it copies its data from the other nodes",
+    "checking": "its copy is compared with the other replicas",
+    "repaired": "it is repaired",
+    "cancelled": "it no longer reports the damage",
+}
+
+
+def repair_summary(repair: Repair) -> str:
+    """Describe the cause of a repair and its present step in one line."""
+    step = REPAIR_STEPS[repair.step] + (f", because {repair.obstacle}" if repair.obstacle else "")
+    return f"{repair.damage.reason}; {step}"
 
 
 # ---- a failover in words ----

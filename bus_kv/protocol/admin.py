@@ -46,6 +46,11 @@ class AboutNode(AdminRequest):
     node: NodeName
 
 
+class ScrubRequest(AdminRequest):
+    begin: Flag = False
+    """Whether to begin a scrub. Otherwise the reply only describes the last one."""
+
+
 class CancelRequest(AboutGroup):
     pass
 

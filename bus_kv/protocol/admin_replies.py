@@ -4,10 +4,12 @@ from typing import Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 
+from bus_kv.protocol.integrity import Repair, Scrub
 from bus_kv.protocol.public_map import PublicShard
 from bus_kv.protocol.settings import PublicKeyspace
 
 StepKind = Literal["split", "group", "shards", "replica", "primary", "factor", "count"]
+Problem = Literal["checksum", "outvoted", "disputed"]
 
 
 class SplitShards(Struct):
@@ -39,6 +41,28 @@ class RebalancePlan(Struct, omit_defaults=True):
     bytes: int
     copied: int
     more: bool = False
+
+
+class ScrubFinding(Struct):
+    """A key whose row has a wrong checksum on `nodes`, differs there from the majority's, or has no majority."""
+
+    group: str
+    keyspace: str
+    shard: str
+    key: bytes
+    """Cut off after about 250 bytes."""
+    problem: Problem
+    nodes: list[str]
+
+
+class ScrubStatus(Struct):
+    scrub: Scrub
+    progress: float
+    """From 0 to 1."""
+    findings: list[ScrubFinding]
+    """The first hundred of this scrub. Only the coordinator that found them has them."""
+    repairs: dict[str, Repair]
+    """By node."""
 
 
 class StoreServers(Struct):

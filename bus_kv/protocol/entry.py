@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import SEQ, Count, Id, Position, TimeMs, decode_cbor, encode_cbor, shaped
 
-OPENING, DISCARDED, WRITE, RANGES, IMPORT = 1, 2, 3, 4, 5
+OPENING, DISCARDED, WRITE, RANGES, IMPORT, COMPARE = 1, 2, 3, 4, 5, 6
 """Kinds of record:
 
 - OPENING starts an epoch. Its header is the group's record in the map.
@@ -24,8 +24,10 @@ OPENING, DISCARDED, WRITE, RANGES, IMPORT = 1, 2, 3, 4, 5
 - WRITE is a batch (logged.py).
 - RANGES changes the tokens that the group owns. Its header is a RangesChange.
 - IMPORT is a chunk of a restore (imports.py). Its header is the prefix of the keyspace.
+- COMPARE changes nothing. Every replica sums its records at this position. Its header is a SumsWanted. It needs
+  format 3.
 """
-ALONE = (OPENING, DISCARDED, RANGES, IMPORT)
+ALONE = (OPENING, DISCARDED, RANGES, IMPORT, COMPARE)
 """Kinds that never share an entry. None of them is reported when it is rolled back."""
 
 
@@ -75,8 +77,8 @@ def decode_entry(body: bytes) -> LogEntry:
     if len(records) != len(fields.bodies):
         raise MalformedRequest("headers do not match bodies")
     kinds, seqs, headers = zip(*records, strict=True)
-    if len(kinds) > 1 and (RANGES in kinds or IMPORT in kinds):
-        raise MalformedRequest("a change of ranges or an import must be alone in its entry")
+    if len(kinds) > 1 and (RANGES in kinds or IMPORT in kinds or COMPARE in kinds):
+        raise MalformedRequest("a change of ranges, an import or a comparison must be alone in its entry")
     if 0 in seqs or (first, last) != (previous[SEQ] + 1, previous[SEQ] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
     return LogEntry(

@@ -125,6 +125,24 @@ class Settings:
         ),
     ] = ""
 
+    auto_repair: Annotated[
+        bool,
+        Setting(
+            FLAG,
+            "if on, a damaged node moves its files aside and copies its data from the other nodes. If off, it only "
+            "reports the damage, or exits if it cannot run.",
+        ),
+    ] = True
+    scrub_interval_s: Annotated[
+        int,
+        _LIMIT,
+        Setting(
+            between(0, 10**9),
+            "the interval at which all nodes check their files, and the replicas are compared; 0 leaves that to "
+            "bus-kv scrub.",
+        ),
+    ] = 24 * 3600
+
     def public(self) -> dict[str, bool | int | float | str | list[str]]:
         """Return the settings as clients see them."""
         return {**asdict(self), "primary_zones": [*self.primary_zones]}

@@ -26,6 +26,7 @@ from bus_kv.knobs import MILLISECOND_NS, REPLICATION_FACTOR_MAX, Knobs
 from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped, unshaped
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
+from bus_kv.protocol.integrity import Repair, Scrub
 from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicNode, PublicShard, PublicStaging
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
 from bus_kv.protocol.settings import Factor, KeyspaceSettings, LevelName, Policy, PublicKeyspace, Settings
@@ -353,6 +354,9 @@ class ShardMap:
     cluster: Text = ""
     """The cluster's random id, from its first group on. It never changes (I7). The public map lacks it."""
     autoscaling: Autoscaling | None = None
+    scrub: Scrub | None = None
+    repairs: dict[Id, Repair] = field(default_factory=dict)
+    """The last repair of each node that has had one."""
 
     def __post_init__(self) -> None:
         if type(self.shards) is not _Shards:
@@ -452,6 +456,10 @@ class ShardMap:
         """Return whether a replica that promised this epoch predates a forced recovery of the same group."""
         known = self.groups.get(group)
         return known is not None and known.created <= epoch < known.begun
+
+    def is_disputed(self, group: str) -> bool:
+        """Return whether the group's members have differed in their last comparison, without a majority."""
+        return self.scrub is not None and group in self.scrub.groups and self.scrub.groups[group].is_disputed
 
     def nodes_of(self, group: Group) -> list[Node]:
         """Return the nodes of the group's members."""
@@ -637,6 +645,8 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "merged": None if old.merged == new.merged else new.merged,
         "was": None if old.was == new.was else [*map(asdict, new.was)],
         "autoscaling": new.autoscaling and asdict(new.autoscaling),
+        **({} if old.scrub == new.scrub else {"scrub": to_builtins(new.scrub)}),
+        **({} if old.repairs == new.repairs else {"repairs": to_builtins(new.repairs)}),
     }
 
 
@@ -673,6 +683,7 @@ def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "merged": new.merged,
         "was": [{**asdict(r), "start": _text(r.start), "end": _text(r.end)} for r in new.was],
         "autoscaling": new.autoscaling and asdict(new.autoscaling),
+        **({"scrub": to_builtins(new.scrub), "repairs": to_builtins(new.repairs)} if new.scrub else {}),
     }
 
 

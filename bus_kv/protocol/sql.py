@@ -18,7 +18,7 @@ _KEY = {"key": "BLOB", "key_text": "VARCHAR"}
 _VALUE = {"value": "BLOB", "value_text": "VARCHAR"}
 _VERSION = {"epoch": "BIGINT", "seq": "BIGINT"}
 DATA_VIEWS = {
-    "kv": {**_SHARD, **_KEY, **_VALUE, **_VERSION, "expires_at": "BIGINT", "group_id": "VARCHAR"},
+    "kv": {**_SHARD, **_KEY, **_VALUE, **_VERSION, "expires_at": "BIGINT", "group_id": "VARCHAR", "time": "TIMESTAMP"},
     "oplog": {
         **_SHARD,
         **_VERSION,
@@ -32,6 +32,7 @@ DATA_VIEWS = {
         "trace_id": "VARCHAR",
         "outcome": "VARCHAR",
         "group_id": "VARCHAR",
+        "expires_at": "BIGINT",
     },
     "txns": {
         "txn_id": "VARCHAR",

@@ -10,11 +10,13 @@ from typing import Literal, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bus_kv.protocol.integrity import Damage, GroupScrub, Repair
 from bus_kv.protocol.public_map import GroupStatus, NodeStatus, PublicMap, ShardStatus
 
 PAYLOAD_REASON, SUBSCRIPTIONS_WARNING = "max_payload", "NATS limits the subscriptions"
 FORBIDDEN_TROUBLE = "was forbidden by NATS"
-SLOW_DISK, UNREADABLE_DISK = "has a disk that hangs or is slow", "cannot read its disk"
+SLOW_DISK = "has a disk that hangs or is slow"
+DAMAGE_TROUBLE, DISPUTE_REASON = "is damaged", "has replicas that differ, and no majority"
 AMNESIA_TROUBLE = "may have forgotten writes"
 SILENT_TROUBLE, STORE_REASON = "does not answer", "the store of the shard map"
 """The fixed words of the problems for which `bus-kv doctor` has its own advice. The replies have no codes."""
@@ -39,6 +41,8 @@ class Health(Struct, kw_only=True):
     groups: int
     nodes: int
     value_bytes_max: int
+    scrubs: dict[str, GroupScrub] = {}
+    """The last scrub of each group that has had one."""
 
     @property
     def silent_nodes(self) -> set[str]:
@@ -80,6 +84,8 @@ class GroupStats(Struct, kw_only=True):
     load: float | None
     shards: int
     replicas: list[ReplicaStats]
+    scrub: GroupScrub | None = None
+    """None before its first scrub."""
 
 
 class ShardStats(Struct):
@@ -111,6 +117,9 @@ class NodeStats(Struct):
     """Fraction of a core that its serving thread uses."""
     disk: float | None
     """Fraction that its data fills of the space that it could use."""
+    damage: Damage | None = None
+    repair: Repair | None = None
+    """The one in progress, or the last one."""
 
 
 class Suspect(Struct):

@@ -14,11 +14,12 @@ from heapq import nlargest
 from itertools import pairwise
 from typing import get_args
 
+from msgspec import to_builtins
 from msgspec.structs import asdict, astuple, replace
 
 from bus_kv.core.counters import Durations
 from bus_kv.core.machine import Note, Publish, Warn, notes_of
-from bus_kv.core.operations import began_ms, fraction_copied, operation_of, operations_in, summary
+from bus_kv.core.operations import began_ms, fraction_copied, operation_of, operations_in, repair_summary, summary
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
@@ -37,6 +38,7 @@ from bus_kv.protocol.messages.events import (
     failover_event,
 )
 from bus_kv.protocol.shard_map import Group, GroupState, NodeState, ShardMap, ShardState, changed_records
+from bus_kv.protocol.status import DAMAGE_TROUBLE
 from bus_kv.subjects import is_id
 from coordinator.context import CoordinatorContext
 from coordinator.groups.detector import Outage, Suspicion
@@ -260,7 +262,7 @@ class Reporter:
             trace_operation(operation, self._tracer)
 
     def on_map_change(self, old: ShardMap, new: ShardMap) -> None:
-        """Log a change of the map, and publish the nodes whose state has changed."""
+        """Log a change of the map, and publish the nodes whose state or repair has changed."""
         emit = self._context.effects.append
         self._context.effects.extend(notes_of(_changes(old, new)))
         moving = {shard.id for shard in old.changing if shard.taker}
@@ -268,12 +270,16 @@ class Reporter:
             emit(Warn(f"shard {id} begins empty: it was moving, and only lost disks had its data"))
         known = {id: (node.state, node.clock_ahead_ms) for id, node in old.nodes.items()}
         for id, node in sorted(new.nodes.items()):
-            if known.get(id) != (node.state, node.clock_ahead_ms):
+            repair = new.repairs.get(id) if new.repairs.get(id) != old.repairs.get(id) else None
+            if repair is not None:
+                emit((Warn if repair.step == "waiting" else Note)(f"node {id}: {repair_summary(repair)}"))
+            if known.get(id) != (node.state, node.clock_ahead_ms) or repair is not None:
                 event = {
                     "node": id,
                     "state": str(node.state),
                     "map_version": new.map_version,
                     "clock_ahead_ms": node.clock_ahead_ms,
+                    **({"repair": to_builtins(repair)} if repair else {}),
                 }
                 emit(Publish(self._subjects.node_event(id), encode_json(event)))
 
@@ -323,6 +329,8 @@ class Reporter:
             return "it restarted", outage
         if old.primary != new.primary and old.primary in view.full:
             return "its disk is full", None
+        if old.primary != new.primary and old.primary in view.damaged:
+            return f"it {DAMAGE_TROUBLE}", None
         if old.primary != new.primary and old.primary in view.faulty:
             return f"it {view.beats[old.primary].disk_fault}", None
         if old.primary != new.primary and old.primary in view.clocks.off:

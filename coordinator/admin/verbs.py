@@ -33,6 +33,8 @@ from bus_kv.protocol.admin_replies import SplitShards, StoreCheck
 from bus_kv.protocol.autoscaling import place_of
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.codec import decode_body, unshaped
+from bus_kv.protocol.format import require_format
+from bus_kv.protocol.integrity import CHECKSUM_FORMAT, Scrub
 from bus_kv.protocol.messages.base import Ask, Refused
 from bus_kv.protocol.messages.shards import FindMiddle, Middle
 from bus_kv.protocol.public_map import DeletedKeyspace, DeletedShard, ServedGroup
@@ -50,6 +52,7 @@ from coordinator.balance.balancer import rebalance_plan
 from coordinator.balance.capacity import is_surplus
 from coordinator.balance.shards import expedite_spare_groups, pinned_shards
 from coordinator.groups.roles import is_stopped
+from coordinator.groups.scrub import scrub_status, with_new_scrub
 from coordinator.shards import layout
 from coordinator.shards.handoff import Merge, destination, with_target, without_targets
 from coordinator.shards.layout import Deletion
@@ -509,6 +512,20 @@ class Admin:
         self._cleanups.append(withdraw)
         return lambda new: {"map_version": new.map_version} if not self._view.is_behind(new) else None
 
+    def _scrub(self, request: admin.ScrubRequest, map: ShardMap) -> Check:
+        if not request.begin:
+            return partial(scrub_status, view=self._view)
+        require_format(map.format, CHECKSUM_FORMAT, "a scrub")
+        last = (map.scrub or Scrub()).number
+
+        def has_begun(new: ShardMap) -> bool:
+            return new.scrub is not None and new.scrub.number > last
+
+        def change(old: ShardMap, view: ClusterView, _nonce: Callable[[], str]) -> ShardMap:
+            return old if has_begun(old) else with_new_scrub(old, view, is_urgent=True)
+
+        return self._change("scrub", "", change, lambda new: scrub_status(new, self._view) if has_begun(new) else None)
+
     def _cut(self, _request: admin.AdminRequest, _map: ShardMap) -> Check:
         return self._cuts.request()
 
@@ -570,6 +587,7 @@ _VERBS = {
     "check": _verb(admin.AdminRequest, Admin._check),
     "failovers": _verb(admin.FailoversRequest, Admin._list_failovers),
     "operations": _verb(admin.OperationsRequest, Admin._list_operations),
+    "scrub": _verb(admin.ScrubRequest, Admin._scrub),
     "cut": _verb(admin.AdminRequest, Admin._cut),
     "backups": _verb(admin.BackupsRequest, Admin._backups),
     "upgrade": _verb(admin.UpgradeRequest, Admin._upgrade),

@@ -250,7 +250,8 @@ class Detector:
             self._declare_down(beat.node, "it restarted", seen.heard_ns, now_ns)
         seen.run = beat.run
         if beat.leaving:
-            self._declare_down(beat.node, "it shut down", now_ns, now_ns, is_orderly=True)
+            if not (beat.damage and beat.node in self.down):  # a node that waits for its repair repeats its notice
+                self._declare_down(beat.node, "it shut down", now_ns, now_ns, is_orderly=True)
             return
         if beat.node in self.down:
             self._declare_up(beat.node, seen, now_ns)
@@ -371,7 +372,10 @@ class Monitor:
             self._detector.on_server_lost(beat.node, context.now_ns)
         view.beats[beat.node], view.reported_ns[beat.node] = beat, context.now_ns
         (view.full.add if beat.trouble else view.full.discard)(beat.node)
-        (view.faulty.add if beat.disk_fault else view.faulty.discard)(beat.node)
+        (view.faulty.add if beat.disk_fault or beat.damage else view.faulty.discard)(beat.node)
+        view.damaged.pop(beat.node, None)
+        if beat.damage:
+            view.damaged[beat.node] = beat.damage.kind
         (view.slow.add if beat.disk_wait_ms else view.slow.discard)(beat.node)
         self._detector.on_heartbeat(beat, context.now_ns, asked=not is_periodic)
         view.clocks.on_heartbeat(beat, context.now_ns // MILLISECOND_NS)
@@ -420,6 +424,7 @@ class Monitor:
             for node in sorted(old.nodes.keys() - new.nodes.keys()):
                 view.former.pop(node, None)
                 view.faulty.discard(node)
+                view.damaged.pop(node, None)
                 view.slow.discard(node)
                 if beat := view.beats.pop(node, None):
                     self._replaced[node] = (beat.incarnation, beat.run)

@@ -25,7 +25,7 @@ from bus_kv.protocol.codec import EPOCH, SEQ, Position
 from bus_kv.protocol.messages.base import Refused, bind, encode
 from bus_kv.protocol.messages.failover import Activate, Open, Opened, Seal, Sealed
 from bus_kv.protocol.quorum import default_min_quorum, min_quorums, write_quorum
-from bus_kv.protocol.shard_map import TARGET, Group, GroupState, Member, NodeState, ShardMap
+from bus_kv.protocol.shard_map import TARGET, Group, GroupState, Member, NodeState, ShardMap, majority
 from coordinator.context import CoordinatorContext
 from coordinator.groups.roles import (
     Members,
@@ -90,7 +90,7 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     is_requested = group.id in view.requests.failovers
     if is_requested or _primary_is_lost(group, view) or _should_step_down(group, map, view):
         return _fail_over(group, map, view)
-    if roles := _around_faulty_disks(group, map, view):
+    if roles := _around_damage(group, map, view) or _around_faulty_disks(group, map, view):
         return roles
     everyone = (*group.members, *group.learners)
     is_lagging = any(
@@ -186,7 +186,7 @@ def _other_replicas(group: Group, members: Members, map: ShardMap, view: Cluster
     ends = {
         m: report.last
         for m in others
-        if m.node not in unfit and view.is_up(m) and not needs_snapshot(group, m, view)
+        if m.node not in unfit and view.is_up(m) and m not in view.leaving and not needs_snapshot(group, m, view)
         if (report := view.report(group.id, m)) and report.epoch >= group.begun and report.last[SEQ]
     }
     return tuple(sorted(ends, key=lambda m: (m.node not in view.slow, ends[m]), reverse=True))
@@ -525,7 +525,24 @@ def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
         return False
     is_unfit = group.primary in view.full or group.primary in view.clocks.off
     proven = [m for m in writing if not {m.node} & (view.on_probation | view.clocks.off.keys())]
+    proven = [m for m in proven if view.severity(m.node) <= view.severity(group.primary) or group.primary in view.full]
     return bool(proven) and (is_unfit or len(_able_to_commit(group.members, group, map, view)) < len(group.members))
+
+
+def _around_damage(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Move the primary to a member with less damage, and then remove a node that is being repaired."""
+    if not view.damaged or not all(view.is_up(member) for member in group.members):
+        return None
+    own = view.severity(group.primary)
+    better = tuple(m for m in _sound(group.members, view) if view.severity(m.node) < own)
+    better = tuple(m for m in better if not needs_snapshot(group, m, view) and not view.amnesia(group.id, m))
+    if better and view.settings.auto_failover:
+        return _fail_over(group, map, view, better)
+    members, learners = [tuple(m for m in own if m not in view.leaving) for own in (group.members, group.learners)]
+    is_changed = (members, learners) != (group.members, group.learners)
+    if not is_changed or len(members) < majority(group.factor) or group.member(group.primary) not in members:
+        return None
+    return Roles(members, group.primary, learners) if _can_be_sealed(group, group.members, map, view) else None
 
 
 def _around_faulty_disks(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
@@ -536,14 +553,15 @@ def _around_faulty_disks(group: Group, map: ShardMap, view: ClusterView) -> Role
     """
 
     def is_held_up(members: Members, primary: str) -> bool:
-        return primary in view.faulty or len(_sound(members, view)) < write_quorum(len(members), group)
+        return primary in view.slow or len(_sound(members, view)) < write_quorum(len(members), group)
 
     last = group.served
-    if last is None or view.faulty.isdisjoint(nodes_of(group)) or not is_held_up(group.members, group.primary):
+    if last is None or view.slow.isdisjoint(nodes_of(group)) or not is_held_up(group.members, group.primary):
         return None
     sound = _sound(last.members, view)
-    if group.primary in view.faulty:
+    if group.primary in view.slow:
         candidates = tuple(m for m in sound if group.primary in view.beats[m.node].faster_than)
+        candidates = tuple(m for m in candidates if view.severity(m.node) <= view.severity(group.primary))
     else:
         candidates = tuple(m for m in sound if m.node == group.primary)
     if not candidates or not _can_be_sealed(group, sound, map, view):

@@ -338,7 +338,7 @@ def spares_beside(used: set[str], map: ShardMap, view: ClusterView, is_urgent: b
     """Return the nodes outside `used` that could become learners. Below the minimum quorum, quarantine is ignored."""
     unfit = used | view.full | (set() if is_urgent else view.quarantined)
     up = [id for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
-    return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m)]
+    return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m) and m not in view.leaving]
 
 
 def has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
@@ -444,7 +444,10 @@ def best_candidates(
 
     A filter that no member passes is skipped. A good zone does not count for a node that is `behind` or flaps.
     """
-    for unfit in (view.full, view.faulty, view.clocks.off, view.on_probation):
+    members = [m for m in members if m.node not in view.full] or members
+    least = min([view.severity(m.node) for m in members], default=0)
+    members = [m for m in members if view.severity(m.node) == least]
+    for unfit in (view.faulty, view.clocks.off, view.on_probation):
         members = [m for m in members if m.node not in unfit] or members
     if not primary_zones(map):
         return members
@@ -473,7 +476,7 @@ def member_of(map: ShardMap, id: str) -> Member:
 def can_take(node: str, map: ShardMap, view: ClusterView) -> bool:
     """Return whether a node is up and fit for another replica."""
     is_up = node in map.nodes and map.nodes[node].state is NodeState.UP
-    return is_up and node not in view.full | view.clocks.off.keys()
+    return is_up and node not in view.full | view.clocks.off.keys() | view.damaged.keys()
 
 
 def unused_ids(map: ShardMap) -> Iterator[str]:

@@ -80,6 +80,7 @@ from bus_kv.protocol.replies import (
 )
 from bus_kv.protocol.requests import cursor_at, within
 from bus_kv.protocol.shard_map import Keyspace, ShardMap
+from bus_kv.protocol.status import DAMAGE_TROUBLE, DISPUTE_REASON
 from bus_kv.protocol.transactions import check_steps, step_of
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import is_id
@@ -249,6 +250,8 @@ class Requests:
             replica = self._replicas.try_use(group) if request.epoch is None else self._replicas.get(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
+            if replica.differs or (isinstance(request.query, r.ExportRequest) and node.map.is_disputed(group)):
+                raise replica.not_serving(request.epoch) or self._may_be_wrong(group, replica.differs)
             if node.map.format < FORMAT and not replica.not_serving(request.epoch):  # only a primary surely has a map
                 require_kinds(node.map.format, request.batch.kinds)
             if keyspace in node.map.rename_targets and isinstance(request.query, r.DeletePrefixRequest):
@@ -300,6 +303,11 @@ class Requests:
         quorums = [] if is_receipt else [min_quorum_of(name, group, map) for name in names - {""}]
         if copies < (needed := max(quorums or min_quorums(group, map))):
             raise ShardUnavailable(below_min_quorum(group, map, needed))
+
+    def _may_be_wrong(self, group: str, is_own_damage: bool) -> BusKVError:
+        if is_own_damage:
+            return ShardUnavailable(f"node {self._node.config.id} {DAMAGE_TROUBLE}; send it again")
+        return PreconditionFailed(f"group {group} {DISPUTE_REASON}, so it is not backed up; see `bus-kv doctor`")
 
     def _cannot_write(self) -> BusKVError:
         return ShardUnavailable(f"node {self._node.config.id} {self._disk.trouble}; send it again")

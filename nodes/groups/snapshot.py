@@ -7,6 +7,10 @@ that dies during the transfer starts again from nothing. It asks for the next ch
 Detached ranges that the group has given and the primary still has are copied in the same way, before the watermark. If
 the group gives or takes a detached range while its own chunks are read, the transfer restarts.
 
+A chunk that the primary cannot read comes from another member, whose state has reached the same watermark. The learner
+then also takes that member's record of what retention has deleted. If the primary knows that it lacks records, the
+learner adds those of all other members. So the copy is whole even if every member is damaged, in different rows.
+
 Only a learner discards its log, because a member may have acknowledged the entries. A member that needs a snapshot
 reports that in its heartbeat, leaves the configuration and returns as a learner (R8).
 """
@@ -28,14 +32,14 @@ from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.base import Refused, Reply, bind
 from bus_kv.protocol.messages.replication import Trimmed
-from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, WireWatermark
+from bus_kv.protocol.messages.snapshot import ChunkCursor, FetchChunk, SnapshotChunk, TableName, WireWatermark
 from bus_kv.protocol.ranges import is_detached
 from bus_kv.protocol.shard_map import Member
 from nodes.context import Context, TimedComponent
 from nodes.disk import NodeDisk
 from nodes.memory import Budget
 from nodes.replica import Replica, Replicas
-from nodes.replication.local_log import NOT_PRIMARY
+from nodes.replication.local_log import NOT_PRIMARY, Status
 
 ChunkReply = Reply[SnapshotChunk | Trimmed]
 Replace = Callable[[Replica, Watermark, Clients, int], Replica]
@@ -68,6 +72,20 @@ class _Transfer:
     request_number: int = 0
     """Number of the request in flight. Replies to earlier requests are ignored."""
     requested_ns: int = 0
+    failures: int = 0
+    """The members in a row that could not give the next chunk. The first is `merged` or `source`."""
+    asked: Member | None = None
+    """The member that has got the last request."""
+    to_merge: dict[tuple[Member, TableName], None] = field(default_factory=dict)
+    """Tables that are read once more from another member, after the last chunk."""
+    merged: tuple[Member, TableName] | None = None
+    """The one that is being read."""
+    has_merged_records: bool = False
+
+    def next_source(self) -> Member:
+        first = self.merged[0] if self.merged else self.source
+        members = [first, *[member for member in self.replica.log.group.members if member != first]]
+        return members[self.failures % len(members)]
 
 
 class Snapshots(TimedComponent):
@@ -103,12 +121,16 @@ class Snapshots(TimedComponent):
             return
         transfer.request_number, transfer.requested_ns = transfer.request_number + 1, self._node.now_ns
         last = (transfer.mark.epoch, transfer.mark.last) if transfer.mark else None
-        request = FetchChunk(
-            group, *transfer.attempt, transfer.source.incarnation, last, transfer.detached, transfer.cursor
-        )
-        self._calls.ask(transfer.source.node, request, bind(self._on_reply, transfer, transfer.request_number))
+        source = transfer.asked = transfer.next_source()
+        request = FetchChunk(group, *transfer.attempt, source.incarnation, last, transfer.detached, transfer.cursor)
+        self._calls.ask(source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
-        self.timers.start(group, self._node.now_ns + retry_ns, partial(self._request_chunk, group))
+        self.timers.start(group, self._node.now_ns + retry_ns, partial(self._request_again, group))
+
+    def _request_again(self, group: str) -> None:
+        transfer = self._transfers[group]
+        transfer.failures += bool(transfer.failures)  # a member that stands in must not hold up the others
+        self._request_chunk(group)
 
     def _may_continue(self, transfer: _Transfer) -> bool:
         """Return whether the replica is still a learner of the same epoch, and so may discard its log (R8)."""
@@ -116,17 +138,21 @@ class Snapshots(TimedComponent):
         is_current = self._replicas.try_use(replica.id) is replica
         return is_current and replica.log.promised == transfer.attempt and replica.log.is_learner
 
-    # ---- the primary reads it ----
+    # ---- the source reads it ----
 
     def on_request(self, request: FetchChunk, reply: ChunkReply) -> None:
         detached, attempt = request.part, (request.epoch, request.nonce)
-        replica = self._replicas.use_primary(request.group)
+        replica = self._replicas.try_use(request.group)
         is_same_disk = request.incarnation == self._node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
             reply(Refused(NOT_PRIMARY))
             return
-        replica.note_fetch()
         mark = self._disk.detached_ranges.get(detached) if detached else replica.store.flusher.mark
+        if not replica.log.is_active and not _can_stand_in(replica, request, mark):
+            replica.store.flusher.barrier(lambda: None)  # for the next request
+            reply(Refused(NOT_PRIMARY))
+            return
+        replica.note_fetch()
         if mark is None:
             reply(Trimmed())
             return
@@ -139,18 +165,19 @@ class Snapshots(TimedComponent):
     ) -> None:
         detached_ranges = self._disk.detached_ranges
         if detached and detached not in detached_ranges:
-            reply(Trimmed())
+            reply(Trimmed() if replica.log.is_active else Refused(NOT_PRIMARY))
             return
         if not detached and mark.handed != replica.store.ranges.handed:
             read = Failed("a handoff is in progress")
         if isinstance(read, Failed):
             reply(Refused(read.reason))
             return
-        table, chunk, cursor = read
+        table, chunk, cursor, is_unreadable = read
         if not detached:  # a concurrent flush may have replaced or removed rows of the chunk
             mark = replace(mark, whole_seq=replica.store.applied)
         given = [name for name in detached_ranges if detached_ranges[name].handed.donor == replica.id]
-        reply(SnapshotChunk(WireWatermark(**asdict(mark)), table, chunk, crc32(chunk), cursor, given))
+        wire = WireWatermark(**asdict(mark))
+        reply(SnapshotChunk(wire, table, chunk, crc32(chunk), cursor, given, is_unreadable, replica.differs))
 
     # ---- the learner writes it ----
 
@@ -176,8 +203,9 @@ class Snapshots(TimedComponent):
         name = transfer.detached or transfer.replica.id
         # A Load without a table clears the state, or completes it if it has a watermark.
         loads = [Load(name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
-        loads += [Load(name, reply.table, reply.chunk)] if mark.last else []
+        loads += [Load(name, reply.table, reply.chunk, is_merged=bool(transfer.merged))] if mark.last else []
         transfer.cursor = reply.place if mark.last else None
+        self._follow_sources(transfer, reply)
         go_on = partial(self._write_chunk, transfer, loads, len(reply.chunk))
         if transfer.detached and transfer.cursor:
             go_on()
@@ -203,6 +231,24 @@ class Snapshots(TimedComponent):
             self.abort(name)
             return
         go_on()
+
+    def _follow_sources(self, transfer: _Transfer, reply: SnapshotChunk) -> None:
+        """Choose the source of the next chunk, and the tables that have to be merged after the last one."""
+        members, asked = transfer.replica.log.group.members, transfer.asked
+        transfer.failures = transfer.failures + 1 if reply.is_unreadable else 0
+        if reply.mark.last and not (transfer.merged or transfer.detached or reply.is_unreadable):
+            if reply.may_differ and reply.table == "kv":
+                transfer.has_merged_records = True
+                transfer.to_merge |= {(member, "kv"): None for member in members if member != asked}
+            if asked is not None and asked != transfer.source and reply.table != "kv":
+                transfer.to_merge |= {(asked, "forgotten"): None, (asked, "clients"): None}
+        if transfer.merged and transfer.cursor and transfer.cursor[0] != transfer.merged[1]:
+            transfer.cursor = None
+        if transfer.cursor is None and not transfer.detached:
+            transfer.merged = next(iter(transfer.to_merge), None)
+            if transfer.merged:
+                del transfer.to_merge[transfer.merged]
+                transfer.cursor = (transfer.merged[1], 0, 1, None)
 
     def _write_chunk(self, transfer: _Transfer, loads: list[Load], chunk_bytes: int) -> None:
         """Write a chunk, and request the next one as soon as few enough are unwritten."""
@@ -250,7 +296,10 @@ class Snapshots(TimedComponent):
 
     def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
         """Request the next chunk at the rate limit, to leave capacity for clients."""
-        pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
+        knobs = self._node.knobs
+        pause_ns = chunk_bytes * SECOND_NS // knobs.snapshot_bytes_per_s
+        if transfer.failures >= len(transfer.replica.log.group.members):  # no member can read it
+            pause_ns = knobs.snapshot_retry_ms * MILLISECOND_NS
         due_ns = max(transfer.requested_ns + pause_ns, self._node.now_ns)
         self.timers.start(transfer.replica.id, due_ns, partial(self._request_chunk, transfer.replica.id))
 
@@ -290,15 +339,34 @@ class Snapshots(TimedComponent):
         replica = self._replace(transfer.replica, transfer.mark, clients, transfer.mark.last)
         replica.log.whole_seq = transfer.whole_seq
 
+        def on_recount(surplus: int) -> None:
+            if surplus:  # a deleted record has returned on one source, or all sources lack the same one
+                self._replicas.report_difference(replica, "was merged from damaged members, and has other keys")
+
+        if transfer.has_merged_records:
+            replica.store.flusher.on_recount = on_recount
+
+
+def _can_stand_in(replica: Replica, request: FetchChunk, mark: Watermark | None) -> bool:
+    """Return whether a follower has flushed all that the snapshot of its primary contains."""
+    if mark is None or request.last is None or request.place is None or replica.log.status is not Status.FOLLOWING:
+        return False
+    return mark.last >= mark.whole_seq and (bool(request.part) or (mark.epoch, mark.last) >= request.last)
+
 
 def _leading_chunks(steps: deque[Any], count_max: int) -> list[Load]:
     """Return the first steps that write chunks of one table."""
 
     def is_alike(step: object) -> bool:
         first = steps[0]
-        return isinstance(step, Load) and bool(step.chunk) and (step.group, step.table) == (first.group, first.table)
+        return isinstance(step, Load) and bool(step.chunk) and _target(step) == _target(first)
 
     return [*takewhile(is_alike, islice(steps, count_max))]
+
+
+def _target(load: Load) -> object:
+    """Chunks that are merged may come from several members and repeat keys, so each has its own transaction."""
+    return id(load) if load.is_merged else (load.group, load.table)
 
 
 def _fraction_before(cursor: ChunkCursor | None) -> float:

@@ -15,8 +15,10 @@ from msgspec import Struct
 from bus_kv.core.disk import Failed, Flush, Flushed, Trim, Watermark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.protocol.codec import Position
 from bus_kv.protocol.imports import Import
 from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.ownership import Ownership
 from nodes.kv.table import Table, Writes
@@ -53,11 +55,12 @@ class Committed(Struct):
     """Whether the entry is the loss, or the gain, of a handoff."""
     imported: Import | None = None
     begins_flush: bool = False
+    compared: SumsWanted | None = None
 
     @property
     def ends_flush(self) -> bool:
-        """Whether rows change their owner, which is possible only at the end of a flush."""
-        return bool(self.lost) or self.gives or self.takes
+        """Whether rows change their owner or are summed, which is possible only at the end of a flush."""
+        return bool(self.lost) or self.gives or self.takes or self.compared is not None
 
 
 class Flusher:
@@ -80,6 +83,10 @@ class Flusher:
         self._on_handed, self._is_urgent = on_handed, False
         self.mark = mark
         """The watermark of the last completed flush."""
+        self.sums: tuple[Position, list[BucketSum] | None] = (0, 0), None
+        """The position of the last comparison that is flushed, and `Flushed.sums`."""
+        self.on_recount: Callable[[int], None] = lambda _: None
+        """Gets the number of keys that the disk has counted after a snapshot, less the number that the log implies."""
         self.checkpointed = 0
         """The last seq in a checkpoint of the state."""
         self.bytes = 0
@@ -202,6 +209,7 @@ class Flusher:
             recount=0 < whole_seq <= end.last,
             size=flushed_bytes,
             imports=[entry.imported for entry in taken if entry.imported],
+            compared=taken[-1].compared,
         )
         self._is_urgent &= bool(self._waiting)
         self._send_flush(flush, lambda flushed: self._on_flushed(flush, flushed))
@@ -224,6 +232,10 @@ class Flusher:
         assert mark.last == flush.mark.last, "F1: the state is the log up to the watermark"
         if flush.lost or flush.takes or flush.recount or flush.imports:
             self._correct_sizes(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
+        if flush.recount:
+            self.on_recount(mark.keys - flush.mark.keys)
+        if flush.compared:
+            self.sums = (mark.epoch, mark.last), flushed.sums
         self.bytes -= flush.size
         self._garbage.append(self._table.flushed())
         if flush.gives or flush.takes:

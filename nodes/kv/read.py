@@ -142,6 +142,8 @@ class Loader:
     def __init__(self, group: str, table: Table, query_disk: QueryDisk) -> None:
         self._group, self._table, self._query_disk = group, table, query_disk
         self.misses: list[_Miss] = []
+        self.on_missing: Callable[[], None] = lambda: None
+        """Called if the disk lacks a record that the index has, or has another version of it."""
         self._busy = False
         self._dedup_queries: list[_DedupQuery] = []
         self._is_querying = False
@@ -174,14 +176,21 @@ class Loader:
         self._busy = True
         whole = {key: None for miss in taken for key in miss.whole}
         heads = {key: None for miss in taken for key in miss.heads if key not in whole}
-        lookup, range_changes = Lookup(self._group, [*heads], [*whole]), self._table.range_changes
-        self._query_disk(lookup, lambda rows: self._on_rows(taken, lookup, range_changes, rows))
+        lookup, began = Lookup(self._group, [*heads], [*whole]), (self._table.range_changes, self._table.flushes)
+        self._query_disk(lookup, lambda rows: self._on_rows(taken, lookup, began, rows))
 
-    def _on_rows(self, taken: list[_Miss], lookup: Lookup, range_changes: int, rows: list[RecordRow] | Failed) -> None:
-        self._busy, table = False, self._table
+    def _on_rows(
+        self, taken: list[_Miss], lookup: Lookup, began: tuple[int, int], rows: list[RecordRow] | Failed
+    ) -> None:
+        self._busy, table, (range_changes, flushes) = False, self._table, began
         if not isinstance(rows, Failed) and range_changes == table.range_changes:
             table.loaded = {row[0]: row[1:] for row in rows}
-            table.learn(dict.fromkeys(lookup.heads) | table.loaded)
+            added = table.learn(dict.fromkeys(lookup.heads) | table.loaded)
+            # Unless a flush has ended meanwhile, a value that memory still lacks was on disk all the time.
+            unsure = map(table.get, lookup.whole) if added < len(lookup.whole) and flushes == table.flushes else ()
+            if any(type(record) is tuple and type(record[VALUE]) is Unread for record in unsure):
+                self.on_missing()
+                rows = Failed("its state lacks a record")
         for miss in taken:
             miss.resume(rows.reason if isinstance(rows, Failed) else None)
         table.loaded = {}

@@ -29,7 +29,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import DECISION_BYTES, Batch, BatchReply, Sizes, split_batch
 from bus_kv.protocol.codec import SEQ, TraceContext, shaped
-from bus_kv.protocol.entry import DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogEntry, LogRecord, decode_entry
+from bus_kv.protocol.entry import COMPARE, DISCARDED, IMPORT, OPENING, RANGES, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import (
     LoggedBatch,
     follow_refreshes,
@@ -40,6 +40,7 @@ from bus_kv.protocol.logged import (
     write_record,
 )
 from bus_kv.protocol.messages.base import checked_group
+from bus_kv.protocol.messages.scrub import SumsWanted
 from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges, RangesChange, checked_change, token_range
 from nodes.kv import write
 from nodes.kv.blocked_reads import BlockedReads
@@ -411,6 +412,11 @@ class Store:
         self.ranges.append_import(Ranges(token_range(prefix)))
         return record.seqs
 
+    def append_comparison(self, wanted: SumsWanted) -> None:
+        """Log a record at which every replica sums its records: see `Flusher.sums`."""
+        self.log.append(LogRecord(COMPARE, [*wanted], decoded=wanted), 0)
+        self._has_written = False
+
     def _remember(self, logged: LoggedBatch) -> None:
         """Add a batch to the dedup window and to the locks at the end of the log."""
         assert logged.first > self._remembered, "R6: each batch is remembered once, in log order"
@@ -450,6 +456,8 @@ class Store:
             elif record.kind == DISCARDED:
                 committed.discarded += record.decoded
                 committed.size += sum(map(len, record.header))
+            elif record.kind == COMPARE:
+                committed.compared = record.decoded
             elif record.kind == OPENING and len(lineage) == 1:
                 self._created = record.decoded.created
             first += record.seqs
@@ -787,6 +795,8 @@ def _decode_record(record: LogRecord, epoch: int, first: int, time_ms: int) -> A
         return checked_change(record.header)
     if record.kind == IMPORT:
         return read_import(record, epoch, first)
+    if record.kind == COMPARE:
+        return shaped(record.header, SumsWanted)
     if record.kind == DISCARDED:
         bodies = shaped(record.header, list[bytes])
         return [logged for body in bodies for logged in logged_in(decode_entry(body))]

@@ -207,8 +207,11 @@ class Table:
                 index.extend(key)
                 index.extended.pop(key, None)  # if the index lacks the key, `hot` has its record
 
-    def learn(self, records: Mapping[bytes, Known | None]) -> None:
-        """Add what a lookup has found. A key that was written meanwhile keeps its newer record (F3)."""
+    def learn(self, records: Mapping[bytes, Known | None]) -> int:
+        """Add what a lookup has found, and return the number of values that it has added.
+
+        A key that was written meanwhile keeps its newer record (F3).
+        """
         whole: dict[bytes, Any] = {}
         heads: dict[bytes, Known | None] = {}
         for key, record in records.items():
@@ -220,6 +223,7 @@ class Table:
                 whole[key] = record[VALUE], *known[RECORD_EPOCH:]
         self._write_index(heads)
         self._keep(whole)
+        return len(whole)
 
     def _keep(self, records: Writes, growth_bytes: int | None = None) -> None:
         if growth_bytes is None:

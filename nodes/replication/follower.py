@@ -347,7 +347,7 @@ def reply_to_fetch(
 ) -> None:
     """Send the result of a `LogRead` to a replica that is catching up. This runs on the source."""
     if isinstance(page, Failed):
-        reply(Refused(page.reason))
+        reply(replication.Trimmed() if page.is_damage else Refused(page.reason))  # a snapshot gets past the entry
         return
     if log.promised != attempt:  # the log may have been truncated before the read
         reply(Refused("another epoch has begun"))

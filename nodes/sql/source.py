@@ -18,6 +18,7 @@ from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.sql import SqlBegin, SqlBegun, SqlChunk, SqlEnd, SqlFetch
 from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.sql import check_bounds
+from bus_kv.protocol.status import DAMAGE_TROUBLE
 from nodes.context import Context, TimedComponent
 from nodes.disk import NodeDisk
 from nodes.replica import Replica, Replicas
@@ -55,6 +56,9 @@ class SqlSource(TimedComponent):
         replicas = [replica for group in groups if (replica := self._replicas.use_primary(group))]
         if len(replicas) < len(groups):
             reply(Refused("it is not the active primary"))
+            return
+        if any(replica.differs for replica in replicas):
+            reply(Refused(f"it {DAMAGE_TROUBLE}"))
             return
         if self._disk.flush_stalled:
             reply(Refused(f"it {self._disk.trouble}"))

@@ -1,4 +1,4 @@
-"""Notices a disk that hangs, is slow or cannot be read, and proves that this node's disk is faster than another's.
+"""Notices a disk that hangs or is slow, and proves that this node's disk is faster than another's.
 
 The event loop answers probes, so they say nothing about the disk. The watch times the oldest append that is not durable
 yet. If there is none, it makes a small write of its own. It does not time the state, whose healthy checkpoints take
@@ -18,7 +18,7 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Note
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.heartbeat import Heartbeat
-from bus_kv.protocol.status import SLOW_DISK, UNREADABLE_DISK
+from bus_kv.protocol.status import SLOW_DISK
 from nodes.context import TimedComponent
 from nodes.disk import NodeDisk
 from nodes.replica import Replicas
@@ -51,7 +51,6 @@ class DiskWatch(TimedComponent):
         self._due_ns = self._slow_ns = 0
         self._longest_wait_ms = 0
         self._has_grace = self._is_comparing = False
-        self._read_failure = ""
         self._faulty_since_ns: dict[str, int] = {}
         """Node -> the first of its latest heartbeats that all reported a fault."""
 
@@ -85,20 +84,13 @@ class DiskWatch(TimedComponent):
         if self.disk_fault or self.disk_wait_ms:
             self._report()
 
-    def on_read_failed(self, reason: str) -> None:
-        """Note an I/O error. It counts until a restart, because the next reads may only come from the cache."""
-        if not self._read_failure:
-            self._read_failure = reason
-            self._report()
-
     def _report(self) -> None:
         """Send a heartbeat at each check of a faulty disk. Each one makes the other members compare theirs."""
-        before = self.disk_fault
-        slow = f"{SLOW_DISK}: a write has waited {self.disk_wait_ms / 1000:,.1f} s" if self.disk_wait_ms else ""
-        self.disk_fault = f"{UNREADABLE_DISK}: {self._read_failure}" if self._read_failure else slow
+        before, waited_s = self.disk_fault, self.disk_wait_ms / 1000
+        self.disk_fault = f"{SLOW_DISK}: a write has waited {waited_s:,.1f} s" if waited_s else ""
         if not self.disk_fault:
             self._effects.append(Note("this node's disk is fast again"))
-        elif before.partition(":")[0] != self.disk_fault.partition(":")[0]:
+        elif not before:
             self._effects.warn(f"this node {self.disk_fault}")
         self._send_heartbeat()
 
@@ -122,8 +114,7 @@ class DiskWatch(TimedComponent):
         for id, beat in sorted(self._peers.items()):
             has_lasted = node.now_ns - self._faulty_since_ns.get(id, node.now_ns) >= LASTING * self._limit_ns
             needed_ms = FASTER * (own_ms if has_lasted else max(own_ms, self._longest_wait_ms))
-            # A disk that cannot be read has no waiting time. Any disk that works is better.
-            if beat.disk_fault and (beat.disk_wait_ms >= needed_ms or not beat.disk_wait_ms):
+            if beat.disk_fault and beat.disk_wait_ms >= needed_ms:
                 self.faster_than.append(id)
         self.timers.start("compared", node.now_ns + 2 * self._limit_ns, self.faster_than.clear)
         if self.faster_than:

@@ -6,7 +6,7 @@ from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.messages.heartbeat import Heartbeat
 from bus_kv.protocol.quorum import min_quorums
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap
-from bus_kv.protocol.status import AMNESIA_TROUBLE
+from bus_kv.protocol.status import AMNESIA_TROUBLE, DAMAGE_TROUBLE
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import Beats
 
@@ -23,6 +23,8 @@ def why_not_ready(id: str, map: ShardMap, beats: Beats, store_trouble: str) -> l
         return [store_trouble]  # the map may be outdated
     if own.trouble or own.disk_fault:
         return [f"it {own.trouble or own.disk_fault}"]
+    if own.damage:
+        return [f"it {DAMAGE_TROUBLE}: {own.damage.reason}"]
     if known is None or known.state is NodeState.DOWN or known.incarnation != own.incarnation:
         return ["no coordinator has registered it yet"]
     if not map.keyspaces:

@@ -8,6 +8,7 @@ from typing import Any
 
 from bus_kv.core.counters import Endpoint
 from bus_kv.core.loads import Loads, MeasuredLoad
+from bus_kv.core.operations import repair_summary
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import status
 from bus_kv.protocol.codec import SEQ
@@ -55,6 +56,8 @@ def health(
     if few := [g.id for g in groups if len(g.members) < _members_wanted(node.map, g)]:
         which = f"{len(few)} groups: " if len(few) > 1 else "group "
         reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
+    scrubs = node.map.scrub.groups if node.map.scrub else {}
+    reasons += [f"group {id} {status.DISPUTE_REASON}" for id, scrub in scrubs.items() if scrub.is_disputed]
     reasons += [store_trouble] if store_trouble else []
     reasons += payload.reasons(beats, node.now_ns)
     return status.Health(
@@ -70,6 +73,7 @@ def health(
         groups=len(node.map.groups),
         nodes=len(node.map.nodes),
         value_bytes_max=node.sizes.value,
+        scrubs=scrubs,
     )
 
 
@@ -111,7 +115,15 @@ def _troubles(known: Node, beat: Heartbeat | None, map: ShardMap) -> list[str]:
     else:
         forbidden = beat.forbidden and f"{status.FORBIDDEN_TROUBLE} to {beat.forbidden}, so requests may get no reply"
         texts = [beat.trouble, beat.disk_fault, amnesia_trouble(beat, map), forbidden, *beat.strains]
-    return [text for text in (*texts, clock_trouble(known)) if text]
+    return [text for text in (*texts, _damage_trouble(known.id, beat, map), clock_trouble(known)) if text]
+
+
+def _damage_trouble(id: str, beat: Heartbeat | None, map: ShardMap) -> str:
+    """Describe a node's damage until its repair has copied its data, or return ""."""
+    repair = map.repairs.get(id)
+    if repair and repair.is_open and repair.step != "checking":
+        return f"{status.DAMAGE_TROUBLE}: {repair_summary(repair)}"
+    return f"{status.DAMAGE_TROUBLE}: {beat.damage.reason}" if beat and beat.damage else ""
 
 
 def clock_trouble(node: Node) -> str:
@@ -154,6 +166,8 @@ def _primary_reasons(map: ShardMap, group: Group, beats: Beats | None) -> list[s
         report = beats[group.primary].report(group.id)
         if report is None or report.status != "active":
             return [f"primary {group.primary} of group {group.id} does not serve it yet"]
+        if (damage := beats[group.primary].damage) and damage.kind == "differs":
+            return [f"primary {group.primary} of group {group.id} serves no client until it is repaired"]
     return []
 
 
@@ -244,6 +258,8 @@ def _node_stats(map: ShardMap, id: str, beat: Heartbeat | None, replicas: int) -
         operations=sum(s.operations for s in beat.groups) if beat else None,
         cpu=beat.cpu if beat else None,
         disk=beat.disk if beat else None,
+        damage=beat.damage if beat else None,
+        repair=map.repairs.get(id),
     )
 
 
@@ -290,6 +306,7 @@ def _group_stats(map: ShardMap, group: Group, beats: Beats, loads: Loads) -> sta
         load=_rate(loads.of(group.id)),
         shards=len(map.shards_of(group.id)),
         replicas=[_replica_stats(group, member, report, beats) for member in (*group.members, *group.learners)],
+        scrub=map.scrub.groups.get(group.id) if map.scrub else None,
     )
 
 

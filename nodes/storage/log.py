@@ -3,8 +3,8 @@
 `append` queues rows for the log thread. The thread writes all queued rows in one transaction and reports
 `AppendCompleted`. The next transaction accumulates during the fsync (group commit).
 
-If the disk is full, the thread retries until there is space. Any other disk error is fatal, because the contents of
-the file are unknown after a failed fsync.
+If the disk is full, the thread retries until there is space. Any other error of a write is fatal, because the contents
+of the file are unknown after a failed fsync. A read that finds damage reports it, and fails.
 
 SQLite ends its WAL silently at a bad byte. So each commit is recorded in another file (end_marker.py). A log that ends
 before its end marker, or whose WAL shows damage, opens with `amnesia`.
@@ -21,9 +21,11 @@ import sqlite3
 import struct
 import threading
 import zlib
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import reduce
 from itertools import chain, groupby
+from operator import xor
 from pathlib import Path
 from queue import SimpleQueue
 from time import perf_counter_ns
@@ -32,12 +34,14 @@ from typing import Any
 from bus_kv.core import disk
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
-from bus_kv.core.machine import AppendCompleted, AppendStalled, Event
+from bus_kv.core.machine import AppendCompleted, AppendStalled, Damaged, Event
 from bus_kv.protocol.amnesia import AMNESIA_FORMAT, NO_END, AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
+from bus_kv.protocol.integrity import CHECKSUM_FORMAT
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.files import make_directory, sync_directory
+from nodes.storage.damage import DamagedFiles, DiskError, DiskFull
 from nodes.storage.end_marker import EndMarker, MarkerWriter, read_marker
 
 LOG_NAME = "log.sqlite"
@@ -52,6 +56,10 @@ ONE_STATEMENT_ENTRIES_MAX = 100
 regain it from a busy event loop, so fewer calls are faster."""
 DISCARDED_BYTES_MAX = 256 << 20
 """Size limit of the table `discarded`. The oldest entries are deleted first."""
+CHECKED_ENTRIES, CHECKED_BYTES = 1000, 4 << 20
+"""What one step of `check_log` reads."""
+STRUCTURE_BYTES_MAX = 256 << 20
+"""SQLite checks its structure in one statement. That is skipped while the log is kept long for a lagging member."""
 CHECKPOINT_PAGES = 1024
 """WAL pages that trigger a SQLite checkpoint. A larger value gives rarer but longer stalls."""
 
@@ -81,14 +89,6 @@ CREATE TABLE map_shards (shard TEXT PRIMARY KEY, record TEXT NOT NULL) WITHOUT R
 """`discarded` keeps the entries that a later epoch replaced, until the primary has recorded their rollback."""
 
 
-class DiskError(Exception):
-    """The data directory cannot be used; the message names the file and says what to do."""
-
-
-class DiskFull(DiskError):
-    """No space left."""
-
-
 class NodeLog:
     """Owns the log entries, promises and last map of all replicas on one node. Opening it locks the data directory.
 
@@ -104,16 +104,18 @@ class NodeLog:
         """The groups with amnesia, as of the opening (R15)."""
         self._marker: EndMarker
         self._marker_writer: MarkerWriter | None = None
-        self._lock = _lock(directory)
-        try:
-            with _disk_errors(self.path):
-                self._db = self._open()
-                is_wal_damaged = self._recover_wal()
-                self.incarnation = self._identify(node)
-                self._check_end(is_wal_damaged)
-        except DiskError:
-            os.close(self._lock)
-            raise
+        with ExitStack() as on_error, _disk_errors(self.path):
+            self._lock = lock_directory(directory)
+            on_error.callback(os.close, self._lock)
+            # The opening thread uses the connection until `start`, and the log thread after that.
+            self._db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
+            on_error.callback(self._db.close)
+            self._configure()
+            is_wal_damaged = self._recover_wal()
+            self.incarnation = self._identify(node)
+            self._shard_checksums = _check_map(self._db, self.path)
+            self._check_end(is_wal_damaged)
+            on_error.pop_all()
         self.commits = Durations()
         self._queue: SimpleQueue[Append | disk.LogRead | disk.DiscardedRead | None] = SimpleQueue()
         """The work of the log thread. None ends it."""
@@ -274,7 +276,12 @@ class NodeLog:
         records = [(id, json.dumps(record)) for id, record in shards.items() if record is not None]
         self._db.executemany("DELETE FROM map_shards WHERE shard = ?", gone)
         self._db.executemany("INSERT OR REPLACE INTO map_shards VALUES (?, ?)", records)
-        self._put_meta("map", json.dumps(head))
+        self._put_meta("map", text := json.dumps(head))
+        for (id,) in gone:
+            self._shard_checksums.pop(id, None)
+        self._shard_checksums |= {id: _checksum(id, record) for id, record in records}
+        if change["format"] >= CHECKSUM_FORMAT:  # the previous release would not keep it current
+            self._put_meta("map_checksum", str(reduce(xor, self._shard_checksums.values(), _checksum(text))))
         (format,) = self._db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
         if change["format"] > int(format):  # the format of a directory never falls (V2)
             names = stamp(change["format"]).items()
@@ -310,13 +317,16 @@ class NodeLog:
         self._queue.put(read)
 
     def _read(self, read: disk.LogRead | disk.DiscardedRead) -> disk.Answered:
-        if isinstance(read, disk.LogRead):
-            return read.answer(self._read_entries(read))
         try:
+            if isinstance(read, disk.LogRead):
+                return read.answer(self._read_entries(read))
             with _disk_errors(self.path):
                 return read.answer(self._read_discarded(read))
         except DiskFull as error:
             return read.answer(disk.Failed(str(error)))
+        except DamagedFiles as error:
+            self._on_event(Damaged(error.damage))
+            return read.answer(disk.Failed(error.damage.reason, is_damage=True))
 
     def _read_discarded(self, read: disk.DiscardedRead) -> list[tuple[int, EntryRow]]:
         if read.reported:
@@ -369,16 +379,14 @@ class NodeLog:
 
     # ---- opening and recovery, before `start`; errors are raised as DiskError ----
 
-    def _open(self) -> sqlite3.Connection:
-        # The opening thread uses the connection until `start`, and the log thread after that.
-        db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
+    def _configure(self) -> None:
+        db = self._db
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = FULL")
         db.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
         db.execute("PRAGMA cache_size = -8192")
         # Some distributions build SQLite to overwrite deleted pages, which doubles the writes.
         db.execute("PRAGMA secure_delete = OFF")
-        return db
 
     def _recover_wal(self) -> bool:
         """Make all that SQLite has recovered durable. Return whether it has dropped a damaged part of the WAL."""
@@ -469,16 +477,14 @@ class NodeLog:
         rows = self._fetch("SELECT json_extract(value, '$.map_version') FROM meta WHERE name = 'map'")
         return rows[0][0] if rows and type(rows[0][0]) is int else 0
 
+    def cluster(self) -> str:
+        """Return the id of the cluster in that map, or ""."""
+        rows = self._fetch("SELECT json_extract(value, '$.cluster') FROM meta WHERE name = 'map'")
+        return str(rows[0][0] or "") if rows else ""
+
     def replicas(self) -> list[ReplicaRow]:
         """Return the promises of all replicas."""
-        rows = self._fetch("SELECT * FROM replicas ORDER BY group_id")
-        for *columns, checksum in rows:
-            if _checksum(*columns) != checksum:
-                raise _damaged(self.path, f"the row of replica {columns[0]} has a wrong checksum")
-        return [
-            ReplicaRow(group, epoch, nonce, opened, json.loads(record), base)
-            for group, epoch, nonce, opened, record, base, _ in rows
-        ]
+        return _read_replicas(self._db, self.path)
 
     def has_discarded(self, group: str) -> bool:
         """Return whether the group has discarded entries whose rollback is not recorded yet."""
@@ -490,12 +496,73 @@ class NodeLog:
 
     def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
         """Yield the group's entries after seq `after` in order, and verify their checksums."""
-        query = "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? ORDER BY last"
-        with _disk_errors(self.path):
-            for last, epoch, checksum, body in self._db.execute(query, (group, after)):
-                if _checksum(group, last, epoch, body) != checksum:
-                    raise _damaged(self.path, f"entry {last} of group {group} has a wrong checksum")
-                yield EntryRow(group, last, epoch, body)
+        return _read_entries(self._db, self.path, group, after)
+
+
+def check_log(path: Path) -> Iterator[bool]:
+    """Read the file of a running log, and yield True after each short step. Raises DamagedFiles.
+
+    Each step has a connection of its own, so that it reads the file and not SQLite's cache.
+    """
+
+    def connect() -> closing[sqlite3.Connection]:
+        return closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None))
+
+    try:
+        with _disk_errors(path), connect() as db:
+            db.execute("BEGIN")
+            _check_map(db, path)
+            last = "SELECT coalesce(max(last), 0) FROM entries WHERE group_id = ?"
+            ends = {row.group: db.execute(last, (row.group,)).fetchone()[0] for row in _read_replicas(db, path)}
+            is_small = path.stat().st_size <= STRUCTURE_BYTES_MAX
+            if is_small and (verdict := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+                raise _damaged(path, verdict.splitlines()[-1])
+        for group, end in ends.items():
+            after = 0
+            while after < end:
+                yield True
+                with _disk_errors(path), connect() as db:
+                    room, rows, after = CHECKED_BYTES, _read_entries(db, path, group, after), end
+                    for row in rows:
+                        if (room := room - max(len(row.body), CHECKED_BYTES // CHECKED_ENTRIES)) < 0:
+                            after = row.last
+                            break
+                    rows.close()
+    except DamagedFiles:
+        raise
+    except DiskError:
+        return  # it is busy, or an append will report the failure
+
+
+def _read_replicas(db: sqlite3.Connection, path: Path) -> list[ReplicaRow]:
+    with _disk_errors(path):
+        rows = db.execute("SELECT * FROM replicas ORDER BY group_id").fetchall()
+    for *columns, checksum in rows:
+        if _checksum(*columns) != checksum:
+            raise _damaged(path, f"the row of replica {columns[0]} has a wrong checksum")
+    return [
+        ReplicaRow(group, epoch, nonce, opened, json.loads(record), base)
+        for group, epoch, nonce, opened, record, base, _ in rows
+    ]
+
+
+def _read_entries(db: sqlite3.Connection, path: Path, group: str, after: int) -> Generator[EntryRow]:
+    query = "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? ORDER BY last"
+    with _disk_errors(path):
+        for last, epoch, checksum, body in db.execute(query, (group, after)):
+            if _checksum(group, last, epoch, body) != checksum:
+                raise _damaged(path, f"entry {last} of group {group} has a wrong checksum")
+            yield EntryRow(group, last, epoch, body)
+
+
+def _check_map(db: sqlite3.Connection, path: Path) -> dict[str, int]:
+    """Check the stored shard map, and return the checksum of each shard. A wrong keyspace number would hide keys."""
+    meta = dict(db.execute("SELECT name, value FROM meta WHERE name IN ('map', 'map_checksum')").fetchall())
+    shards = {id: _checksum(id, record) for id, record in db.execute("SELECT shard, record FROM map_shards")}
+    checksum = str(reduce(xor, shards.values(), _checksum(meta.get("map", ""))))
+    if meta.get("map_checksum", checksum) != checksum:
+        raise _damaged(path, "its shard map has a wrong checksum")
+    return shards
 
 
 def _entry_columns(row: EntryRow) -> tuple[str, int, int, int, bytes]:
@@ -546,7 +613,7 @@ def _is_wal_damaged(path: Path, valid_frames: int) -> bool:
     return commits > 1
 
 
-def _lock(directory: Path) -> int:
+def lock_directory(directory: Path) -> int:
     """Lock the data directory. The kernel releases the lock when the process dies."""
     try:
         make_directory(directory)
@@ -565,8 +632,8 @@ def _lock(directory: Path) -> int:
     return handle
 
 
-def _damaged(path: Path, reason: str) -> DiskError:
-    return DiskError(f"the log {path} is damaged ({reason}); {START_EMPTY}")
+def _damaged(path: Path, reason: str) -> DamagedFiles:
+    return DamagedFiles(f"the log {path} is damaged ({reason})", START_EMPTY)
 
 
 @contextmanager
@@ -575,6 +642,8 @@ def _disk_errors(path: Path) -> Iterator[None]:
         yield
     except sqlite3.Error as error:
         raise _explain(path, error) from None
+    except UnicodeDecodeError:  # of a message that quotes a damaged schema
+        raise _damaged(path, "its schema is not text") from None
 
 
 def _explain(path: Path, error: Exception) -> DiskError:

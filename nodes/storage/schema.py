@@ -82,7 +82,7 @@ INSERT INTO state.meta VALUES ('listed_lot', '0');
 """
 """Tables that are appended in bulk and scanned have no index. Every `key` column holds tokens.
 For tablespaces and owners see state/layout.py, and for `txns` see `_decisions` in state/flush.py. For the last four
-tables see values.py, history.py and purges.py in state/.
+tables see values.py, history.py and purges.py in state/. Format 3 adds columns: see state/checksums.py.
 
 A *segment* (`lot` on disk) is the history that one flush or chunk added to a tablespace (`space`). `lots` stores its
 highest version and time, the rows `written` and their bytes, and the `share` of them that is not deleted yet.
@@ -276,6 +276,6 @@ def unexpired(mark: Watermark) -> tuple[str, list[Any]]:
 # ---- DuckDB ----
 
 
-def scalar(db: DuckDBPyConnection, statement: str) -> Any:
+def scalar(db: DuckDBPyConnection, statement: str, parameters: Sequence[Any] = ()) -> Any:
     """Execute a statement and return its single value. For a write, that is the number of changed rows."""
-    return db.execute(statement).fetchall()[0][0]
+    return db.execute(statement, parameters).fetchall()[0][0]

@@ -22,7 +22,8 @@ from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.entry import LogEntry
 from bus_kv.protocol.logged import LoggedBatch, write_record
 from bus_kv.tools.bench.measure import Result, Timing
-from nodes.storage.log import DiskError, NodeLog
+from nodes.storage.damage import DiskError
+from nodes.storage.log import NodeLog
 
 COMMIT_DEADLINE_S = 30.0
 

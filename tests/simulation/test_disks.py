@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.core.machine import ReadFailed
+from bus_kv.core.machine import Damaged
 from bus_kv.errors import BusKVError
+from bus_kv.protocol.integrity import Damage
 from nodes.node import NodeMachine
 from nodes.replication import follower
 from tests.simulation.planted import disks as planted
@@ -73,7 +74,7 @@ def test_an_idle_node_notices_its_disk() -> None:
 def test_a_primary_leaves_a_disk_that_cannot_be_read() -> None:
     story = Story()
     node = story.cluster.nodes[0]
-    node.receive(node.life, ReadFailed("Input/output error"))
+    node.receive(node.life, Damaged(Damage("unreadable", "Input/output error")))
     story.rest(1000)
     assert story.cluster.map().groups["g1"].primary != "n1"
     story.rest(60_000)
@@ -217,7 +218,9 @@ def test_a_faulty_disk_is_better_than_no_majority(fault: str) -> None:
     without_n3(story)
     cluster.nodes[0].crash()
     cluster.start_node(former)
-    slow_down(story, former, 1.2) if fault == "slow" else former.receive(former.life, ReadFailed("I/O error"))
+    slow_down(story, former, 1.2) if fault == "slow" else former.receive(
+        former.life, Damaged(Damage("unreadable", "I/O error"))
+    )
     assert put_s(story) < 8
     assert (members(story), faults(story)) == (["n2", "n3"], ["n3"])
 

@@ -156,8 +156,8 @@ class State:
 
     def records(self, keys: list[bytes], group: str = "g1") -> list[Any]:
         """Return the records of the keys that exist, with their values."""
-        rows = self.ask(Lookup(group, [], keys))
-        return sorted(rows)
+        times = {key: rest[-2:] for key, *rest in self.ask(Lookup(group, keys, []))}
+        return sorted([(*row[:-2], *times[row[0]]) for row in self.ask(Lookup(group, [], keys))])
 
     def heads(self, ranges: Ranges = ALL_TOKENS, group: str = "g1", count: int = 1000) -> list[Any]:
         """Return (key, value length, epoch, seq, expires_at, write time) of all keys, from pages of `count`."""
@@ -235,7 +235,7 @@ class State:
                 parts = with_large(cursor, rows) if table in IS_LARGE else [rows]
                 return [(*row.values(),) for part in parts for row in part.to_pylist()]
 
-        rows = read("kv", "key, value, epoch, seq, expires_at, NULL AS time_ms", "key")
+        rows = read("kv", "key, value, epoch, seq, expires_at, time_ms", "key")
         oplog = "epoch, seq, time_ms, op, key, value, client, number, outcome"
         requests = "client, first, last, outcomes, epoch, first_seq, time_ms"
         assert len(dict.fromkeys(key for key, *_ in rows)) == len(rows)
@@ -411,7 +411,7 @@ def transfer(
     target.ask(Load(name, "", b"", ranges=mark.ranges))
     cursor, chunks, last = None, 0, (mark.epoch, mark.last)
     while chunks == 0 or cursor is not None:
-        table, chunk, cursor = source.ask(SnapshotRead(name, last, cursor, chunk_bytes))
+        table, chunk, cursor, _ = source.ask(SnapshotRead(name, last, cursor, chunk_bytes))
         target.ask(Load(name, table, chunk))
         chunks += 1
         between()

@@ -10,6 +10,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import shard_map
 from bus_kv.protocol.autoscaling import Autoscaling
 from bus_kv.protocol.codec import Count, Id, Position, Text, decode_body, shaped
+from bus_kv.protocol.integrity import Repair, Scrub
 from bus_kv.protocol.messages.base import checked_group
 from bus_kv.protocol.settings import Settings
 from bus_kv.protocol.shard_map import DeletedRange, Group, Keyspace, Node, Shard, ShardMap
@@ -41,6 +42,9 @@ class MapDelta(Struct):
     was: list[DeletedRange] | None
     """This and `merged` are None if they have not changed."""
     autoscaling: Autoscaling | None = None
+    scrub: Scrub | None = None
+    repairs: dict[Id, Repair] | None = None
+    """These two are None if they have not changed."""
 
 
 def decode_delta(body: bytes) -> MapDelta:
@@ -80,6 +84,8 @@ def apply_delta(old: ShardMap, change: MapDelta) -> ShardMap | None:
         format=change.format,
         cluster=change.cluster,
         autoscaling=change.autoscaling,
+        scrub=change.scrub or old.scrub,
+        repairs=old.repairs if change.repairs is None else change.repairs,
     )
     try:
         return shard_map.checked_map(new)

@@ -12,6 +12,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.amnesia import Amnesia, DurableEnd
 from bus_kv.protocol.codec import Count, Id, Position, Text, TimeMs, Weight, decode_body, encode_cbor, shaped
 from bus_kv.protocol.format import FORMATS, Formats
+from bus_kv.protocol.integrity import Damage, FileCheck
 
 HEARTBEAT_REQUEST = encode_cbor({"type": "beat"})
 """A request for an immediate heartbeat."""
@@ -106,11 +107,14 @@ class Heartbeat:
     disk: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Fraction that the node's data fills of the space that it could use. That excludes other files."""
     disk_fault: str = ""
-    """Says that the disk hangs, is slow or cannot be read. Unlike `trouble`, it refuses no write."""
+    """Says that the disk hangs or is slow. Unlike `trouble`, it refuses no write."""
     disk_wait_ms: Count = 0
     """The longest wait of a write while the disk counts as slow, or 0."""
     faster_than: list[Id] = field(default_factory=list)
     """The nodes with a `disk_fault` whose disks this one has just beaten clearly."""
+    damage: Damage | None = None
+    check: FileCheck | None = None
+    """None until the process takes part in a scrub."""
     _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)
 
     def report(self, group: str) -> ReplicaReport | None:

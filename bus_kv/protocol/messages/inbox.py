@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from bus_kv.protocol.messages import cut, failover, recovery, replication, shards, snapshot, sql, watch
+from bus_kv.protocol.messages import cut, failover, recovery, replication, scrub, shards, snapshot, sql, watch
 from bus_kv.protocol.messages.base import FetchPiece, Message, NodeRequest, by_tag
 from bus_kv.protocol.messages.heartbeat import Run
 
@@ -35,6 +35,8 @@ ToNode: TypeAlias = (
     | shards.AwaitDetached
     | shards.CountKeys
     | shards.FindMiddle
+    | scrub.Compare
+    | scrub.FetchSums
     | cut.Drain
     | cut.Stop
     | cut.Resume

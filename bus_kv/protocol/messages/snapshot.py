@@ -50,13 +50,20 @@ class SnapshotChunk(Message, tag="chunk"):
     """The start of the next chunk; None after the last."""
     parts: list[Text]
     """Detached ranges that the group has handed over and the source still stores."""
+    is_unreadable: bool = False
+    """The source's files are damaged at `place`, so the chunk is empty. Another member has to be asked."""
+    may_differ: bool = False
+    """The source knows that some of its records are missing or outdated."""
 
 
 class FetchChunk(FromReplica[SnapshotChunk | Trimmed], tag="snapshot"):
-    """A learner asks the primary for the next chunk. `Trimmed` means that the detached range is gone."""
+    """A learner asks the primary, or a member in its place, for the next chunk.
+
+    `Trimmed` means that the detached range is gone.
+    """
 
     incarnation: Text
-    """The primary's disk."""
+    """The source's disk."""
     last: Position | None
     """The position of the first chunk's watermark. Later writes are omitted, because they follow in the log."""
     part: Text

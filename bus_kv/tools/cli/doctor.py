@@ -21,7 +21,6 @@ from bus_kv.protocol.status import (
     SLOW_DISK,
     STORE_REASON,
     SUBSCRIPTIONS_WARNING,
-    UNREADABLE_DISK,
     ClusterStats,
     Health,
 )
@@ -46,7 +45,6 @@ _NODE_ADVICE = {
     SILENT_TROUBLE: "check the links to the silent nodes, and restart those that have stopped or hang",
     FORBIDDEN_TROUBLE: "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow",
     SLOW_DISK: "check the slow disk and the kernel's log",
-    UNREADABLE_DISK: "check the unreadable disk and the kernel's log, then restart its node or replace the disk",
     AMNESIA_TROUBLE: "start all stopped nodes, because they may have the forgotten writes",
 }
 _QUESTION = (

@@ -10,6 +10,7 @@ from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, Origin, clipped_
 from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
+from nodes.storage.state.checksums import check_value, if_sound
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.layout import Scope
 from nodes.storage.state.purges import unpurged
@@ -31,7 +32,9 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     if keyspace_in(query.ranges[0])[1] == "hash":
         (start, end), key = query.keys, USER_KEY["hash"]
         rows += f" AND {key} >= {blob(start)}" + ("" if end is None else f" AND {key} < {blob(end)}")
-    value, is_large = ("value", IS_LARGE["oplog"]) if query.values else ("NULL", "false")
+    value, value_sum, is_large = (
+        ("value", "value_sum", IS_LARGE["oplog"]) if query.values else ("NULL", "NULL", "false")
+    )
     details = f"({REQUEST_ID}, is_txn, {TRACE_ID})" if query.details else "NULL"
     columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at, {details}"
     # Find the versions first, or DuckDB would read the values of all later rows.
@@ -39,11 +42,12 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}").fetchall()
     count = PIECE_ROWS
     while piece := versions[:count]:
-        statement = f"SELECT {columns}, {is_large} {rows} AND {between(piece[0], piece[-1])} ORDER BY epoch, seq"
+        wanted = f"{between(piece[0], piece[-1])} AND {if_sound('oplog')}"
+        statement = f"SELECT {columns}, {value_sum}, {is_large} {rows} AND {wanted} ORDER BY epoch, seq"
         found = db.execute(statement).fetchall()
         large = read_large(db, [(row[2], row[0], row[1]) for row in found if row[-1]], query.bytes_max)
         for row in found:
-            yield (*row[:3], next(large), *row[4:-1]) if row[-1] else row[:-1]
+            yield (*row[:3], check_value(next(large) if row[-1] else row[3], row[1], row[-2]), *row[4:-2])
         versions, count = versions[count:], 2 * count
 
 

@@ -15,13 +15,14 @@ reported only when it survives a power loss. DuckDB syncs no directory, and noth
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import re
 import shutil
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from itertools import count
 from pathlib import Path
 from typing import TypeAlias, TypeVar
@@ -36,8 +37,9 @@ from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import Ranges, is_detached
 from bus_kv.protocol.sql import SANDBOX
 from bus_kv.runtime.files import sync_directory, sync_file
-from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.schema import HISTORY, KV_COLUMNS, LISTED_SEGMENT, SAMPLE_HASH, SCHEMA, quoted, scalar, within
+from nodes.storage.damage import DamagedFiles, DiskError, DiskFull
+from nodes.storage.schema import HISTORY, KV_COLUMNS, LISTED_SEGMENT, SAMPLE_HASH, SCHEMA, blob, quoted, scalar, within
+from nodes.storage.state.checksums import ADDED_COLUMNS, KEY_SUM, SAMPLE_KEY_SUM, WRONG_CHECKSUM
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 from nodes.storage.state.wal import DamagedWal, cut_torn_commit
 
@@ -125,9 +127,11 @@ class StateFile:
         """The free space within the file, as of its last checkpoint."""
         self.is_hashed = False
         """Whether the oplog's key_hash matches the hash function of this DuckDB version."""
+        self.may_lack_checksums = True
+        """Whether rows of format 2 may have arrived since the last search for them."""
         self._is_wal_listed = False
         """Whether the WAL's name is durable. DuckDB creates a new WAL at the first commit after a checkpoint."""
-        with disk_errors(self.path):
+        with contextlib.ExitStack() as on_error, opening_errors(self.path):
             _remove_leftovers(directory)
             if not self.path.exists():
                 _create(directory, incarnation)
@@ -138,24 +142,22 @@ class StateFile:
                     _drop_wal(directory)
                 _repair_wal(self.path, format)
             self._instance = self._open(directory, memory_mb)
+            on_error.callback(lambda: self._instance.close())
             if not _is_converted(self._instance) and not self.wal_bytes() and not read_marks(self._instance):
                 self._instance.close()
                 _drop_wal(directory)
                 _create(directory, incarnation)
                 self._instance = self._open(directory, memory_mb)
             self._undo = Undo(self.path)
-        try:
-            with disk_errors(self.path):
-                self._check(incarnation)
-                self._reload()
-                for name, mark in self.marks.items():
-                    if not mark.last:  # an incomplete snapshot
-                        (self.drop if is_detached(name) else self.clear)(name)
-                last_segment = scalar(self._instance, f"SELECT greatest(max(lot), {LISTED_SEGMENT}) FROM state.lots")
-                self.segments = count((last_segment or 0) + 1)
-        except DiskError:
-            self.close()
-            raise
+            on_error.callback(self._undo.close)
+            self._check(incarnation)
+            self._reload()
+            for name, mark in self.marks.items():
+                if not mark.last:  # an incomplete snapshot
+                    (self.drop if is_detached(name) else self.clear)(name)
+            last_segment = scalar(self._instance, f"SELECT greatest(max(lot), {LISTED_SEGMENT}) FROM state.lots")
+            self.segments = count((last_segment or 0) + 1)
+            on_error.pop_all()
 
     def _open(self, directory: Path, memory_mb: int) -> DuckDBPyConnection:
         instance = duckdb.connect(
@@ -189,7 +191,9 @@ class StateFile:
     def _check(self, incarnation: str) -> None:
         meta = dict(self._instance.execute("SELECT name, value FROM state.meta").fetchall())
         if meta.get("incarnation") != incarnation:
-            raise DiskError(f"{self.path} belongs to another log; start with --rebuild")
+            raise DamagedFiles(f"{self.path} belongs to another log", "start with --rebuild")
+        if scalar(self._instance, f"SELECT {KEY_SUM.format(blob(b'bus_kv'))}") != SAMPLE_KEY_SUM:
+            raise DiskError(f"DuckDB {duckdb.__version__} would compute other checksums; install DuckDB 2.0")
         if not _is_converted(self._instance):
             raise DiskError(
                 f"the state {self.path} is intact, but its conversion from format 1 is not complete: "
@@ -205,6 +209,11 @@ class StateFile:
         """Return a new connection for use by one thread."""
         with self._guard:
             return self._instance.cursor()
+
+    @property
+    def descriptor(self) -> int:
+        """For reading the file's bytes. Closing any other one would release DuckDB's POSIX lock."""
+        return self._undo.descriptor
 
     def limit_memory(self, memory_mb: int) -> None:
         """Change DuckDB's limit. Any thread may call this. A limit below what DuckDB cannot evict has no effect."""
@@ -267,7 +276,20 @@ class StateFile:
         def work(db: DuckDBPyConnection) -> LayoutChange:
             if tablespace not in self.layout.dead:
                 db.execute(f"CREATE TABLE state.kv_{tablespace} ({KV_COLUMNS})")
+                if self.layout.has_checksums:
+                    _add_columns(db, "kv", f"state.kv_{tablespace}")
             return LayoutChange(self.layout.gained(name, tablespace, ranges))
+
+        self.change(work)
+
+    def add_checksums(self) -> None:
+        """Give the tables the columns of format 3. They are NULL in the existing rows."""
+
+        def work(db: DuckDBPyConnection) -> LayoutChange:
+            _add_columns(db, "oplog", "state.oplog")
+            for tablespace in self.layout.dead:
+                _add_columns(db, "kv", f"state.kv_{tablespace}")
+            return LayoutChange(replace(self.layout, has_checksums=True))
 
         self.change(work)
 
@@ -377,6 +399,11 @@ def recount_segments(db: DuckDBPyConnection, here: str) -> None:
     )
 
 
+def _add_columns(db: DuckDBPyConnection, table: str, name: str) -> None:
+    for column, kind in ADDED_COLUMNS[table].items():
+        db.execute(f"ALTER TABLE {name} ADD COLUMN {column} {kind}")
+
+
 def _is_converted(db: DuckDBPyConnection) -> bool:
     """Return whether the file has the tables of format 2.
 
@@ -413,7 +440,7 @@ class Undo:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._state = os.open(path, os.O_RDONLY)
+        self.descriptor = os.open(path, os.O_RDONLY)
 
     def keep(self, db: DuckDBPyConnection) -> None:
         """Copy the metadata blocks durably before a checkpoint. Raises OSError and duckdb.Error."""
@@ -421,9 +448,9 @@ class Undo:
         unfinished = _beside(self._path, UNFINISHED_SUFFIX)
         try:
             with unfinished.open("wb") as undo:
-                undo.write(os.pread(self._state, HEADERS_BYTES, 0))
+                undo.write(os.pread(self.descriptor, HEADERS_BYTES, 0))
                 for (block_id,) in rows:
-                    block = os.pread(self._state, BLOCK_BYTES, _block_offset(block_id))
+                    block = os.pread(self.descriptor, BLOCK_BYTES, block_offset(block_id))
                     if len(block) == BLOCK_BYTES:  # a short block was never written
                         undo.write(block_id.to_bytes(_ID_BYTES, "little") + block)
                 undo.flush()
@@ -441,7 +468,7 @@ class Undo:
             _beside(self._path, UNDO_SUFFIX).unlink(missing_ok=True)
 
     def close(self) -> None:
-        os.close(self._state)
+        os.close(self.descriptor)
 
 
 def undo_unfinished(path: Path) -> None:
@@ -453,13 +480,13 @@ def undo_unfinished(path: Path) -> None:
         if state.read(HEADERS_BYTES) != undo.read(HEADERS_BYTES):
             return
         while block_id := undo.read(_ID_BYTES):
-            state.seek(_block_offset(int.from_bytes(block_id, "little")))
+            state.seek(block_offset(int.from_bytes(block_id, "little")))
             state.write(undo.read(BLOCK_BYTES))
         state.flush()
         os.fsync(state.fileno())
 
 
-def _block_offset(block_id: int) -> int:
+def block_offset(block_id: int) -> int:
     return HEADERS_BYTES + block_id * BLOCK_BYTES
 
 
@@ -575,18 +602,34 @@ def disk_errors(path: Path) -> Iterator[None]:
         raise explain(path, error) from None
 
 
-def damaged(path: Path, reason: str) -> DiskError:
-    return DiskError(
-        f"the state {path} is damaged ({reason}); start with --rebuild to recreate it from the log and the other nodes"
-    )
+@contextlib.contextmanager
+def opening_errors(path: Path) -> Iterator[None]:
+    """Like `disk_errors`, for the first reads of a file. Wrong bytes in the right blocks can cause any error."""
+    try:
+        with disk_errors(path):
+            yield
+    except (Invalidated, cbor2.CBORDecodeError, LookupError, TypeError, ValueError) as error:
+        raise damaged(path, first_line(error)) from None
 
 
-_CORRUPT = ("Corrupt database file", "computed checksum", "Could not read enough bytes")
+def damaged(path: Path, reason: str) -> DamagedFiles:
+    return DamagedFiles(f"the state {path} is damaged ({reason})", "start with --rebuild to recreate it from the log")
+
+
+_CORRUPT = (
+    "Corrupt database file",
+    "computed checksum",
+    "Could not read enough bytes",
+    "INTERNAL Error",
+    "Serialization Error",
+    WRONG_CHECKSUM,
+)
+"""The texts, because an error that invalidates the attachment is only quoted by the later ones."""
+_REFUSED = [os.strerror(code) for code in (errno.EACCES, errno.EPERM, errno.EROFS, errno.EMFILE, errno.ENFILE)]
 _NO_MEMORY = re.compile(
     "out of memory|(failed to|could not|cannot) (pin|allocate|offload)|allocation failure|bad_alloc", re.IGNORECASE
 )
 """A commit, a checkpoint and the replay of the WAL keep only the message of an OutOfMemoryException."""
-_UNREADABLE = (duckdb.IOException, duckdb.SerializationException, duckdb.CatalogException)
 _FULL = ("No space left on device", "Disk quota exceeded", "File too large")
 
 
@@ -601,11 +644,12 @@ def explain(path: Path, error: Exception) -> DiskError:
         return Invalidated(f"the state {path} failed: {text}")
     if isinstance(error, OSError):
         return DiskError(f"{path} cannot be used: {error.strerror or error}")
+    is_failed_write = isinstance(error, duckdb.IOException | duckdb.TransactionException) and not is_corruption(error)
+    if any(sign in text for sign in _REFUSED) or (is_failed_write and os.strerror(errno.EIO) in text):
+        return DiskError(f"{path} cannot be used: {text}")
     if "Could not set lock" in text:
         return DiskError(f"{path} is in use by another process; stop it")
-    if is_corruption(error) or isinstance(error, _UNREADABLE) or "replaying WAL" in text:
-        return damaged(path, text)
-    return DiskError(f"the state {path} failed ({text}); restart the node, and if it fails again, with --rebuild")
+    return damaged(path, text)
 
 
 def is_out_of_memory(error: Exception) -> bool:
@@ -613,8 +657,9 @@ def is_out_of_memory(error: Exception) -> bool:
 
 
 def is_corruption(error: Exception) -> bool:
-    """Return whether the error indicates damaged bytes on disk."""
-    return any(sign in str(error) for sign in _CORRUPT)
+    """Return whether the error indicates damaged bytes on disk, or bytes that the disk cannot read."""
+    text = str(error)
+    return any(sign in text for sign in _CORRUPT) or ("Could not read" in text and os.strerror(errno.EIO) in text)
 
 
 def is_bad_input(error: Exception) -> bool:

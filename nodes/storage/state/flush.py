@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import Any
+from zlib import crc32
 
 import duckdb
 import pyarrow as pa
@@ -21,6 +22,7 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core.disk import INLINE_BYTES_MAX, RECORD_SEQ, Flush, Load, Watermark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
+from bus_kv.protocol import imports
 from bus_kv.protocol.codec import encode_cbor, split_context
 from bus_kv.protocol.logged import LoggedBatch, applied_count, logged_refreshes, returned_values, seqs_taken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
@@ -36,11 +38,13 @@ from nodes.storage.schema import (
     scalar,
     within,
 )
+from nodes.storage.state.checksums import expiry_sum, to_store
 from nodes.storage.state.file import LayoutChange, StateFile, transaction
 from nodes.storage.state.imports import imported_rows, note_imports
 from nodes.storage.state.layout import RowSet, Scope, records_in
 from nodes.storage.state.purges import MAY_BE_PURGED, add_tombstones
-from nodes.storage.state.snapshot import decode_chunk
+from nodes.storage.state.retention import RAISE_FLOORS
+from nodes.storage.state.snapshot import columns_of, decode_chunk
 from nodes.storage.state.values import INLINE, store_large
 
 PIECE_ROWS = 4096
@@ -91,9 +95,11 @@ _OPERATIONS = pa.schema(
         "epoch": _run(pa.int64()),
         "first_seq": _run(pa.int64()),
         "time_ms": _run(pa.int64()),
+        "has_times": _run(pa.bool_()),
         "op": pa.uint8(),
         "key": pa.binary(),
         "value": pa.binary(),
+        "value_sum": pa.uint32(),
         "expires_at": pa.int64(),
         "client": pa.string(),
         "number": pa.uint64(),
@@ -102,8 +108,8 @@ _OPERATIONS = pa.schema(
     }
 )
 """`place` is the row's index in its piece. A run is a batch; `begin` and `first_seq` describe its first row."""
-_RUNS = (pa.int32(), pa.int64(), pa.int64(), pa.int64(), pa.bool_())
-"""Types of begin, epoch, first_seq, time_ms and is_txn."""
+_RUNS = (pa.int32(), pa.int64(), pa.int64(), pa.int64(), pa.bool_(), pa.bool_())
+"""Types of begin, epoch, first_seq, time_ms, has_times and is_txn."""
 _NO_OPERATIONS = _OPERATIONS.empty_table()
 _ROW_INDEXES = pa.array(range(2 * PIECE_ROWS), pa.int32())
 
@@ -124,16 +130,18 @@ _REQUESTS = pa.schema(
 )
 
 _SEQ = "first_seq + (place - begin)"
-_LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, {INLINE}, client, number, is_txn, expires_at"
-_INSERT = f"""
-INSERT INTO state.kv_{{tablespace}} SELECT key, {INLINE}, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
-WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
+_STORED = f"key, {INLINE} AS value, value_sum, epoch, {_SEQ} AS seq, expires_at"
+_RECORDS = f"""
+SELECT {_STORED}, octet_length(operations.value) AS value_bytes, CASE WHEN has_times THEN time_ms END AS time_ms
+FROM operations WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
 """
-_LOG = f"""
-INSERT INTO state.oplog SELECT {{tablespace}}, {{segment}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
+_LOGGED = f"""
+{{tablespace}} AS space, {{segment}} AS lot, {_STORED}, time_ms, op, {key_hash("key")} AS key_hash,
+client, number, is_txn
 """
+_LOG = f"SELECT {_LOGGED}, outcome FROM operations WHERE {{is_own}}"
 _LOG_ROLLED_BACK = f"""
-INSERT INTO state.oplog SELECT {{tablespace}}, {{segment}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back
+SELECT {_LOGGED}, {ROLLED_BACK} AS outcome FROM rolled_back
 WHERE {{is_own}} AND NOT EXISTS (
     SELECT 1 FROM state.oplog
     WHERE oplog.space = {{tablespace}} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
@@ -202,8 +210,7 @@ class FlushWriter:
             # Delete the old records. An update in place would make the next checkpoint rewrite all their row groups.
             for wanted in self._find("replaced", row_set, flush.mark.keys):
                 self._cursor.execute(f"DELETE FROM {row_set.table} WHERE {wanted}")
-            insert = _INSERT.format(tablespace=row_set.tablespace, is_own=_is_own(row_set))
-            written += self._execute("newest", insert)
+            written += self._execute("newest", _insert(row_set, "kv", _RECORDS.format(is_own=_is_own(row_set))))
             self._extend(row_set, flush.mark.keys)
             self._write_history(flush, scope.number, row_set)
         newest = self._sources["newest"].rows.num_rows
@@ -224,8 +231,7 @@ class FlushWriter:
                 rows = f"(FROM {rows} ANTI JOIN {row_set.table} USING (key) QUALIFY {first} ORDER BY epoch, seq)"
             created = self._counted(mark, rows, "true")
             mark = _plus(mark, created.keys, created.data_bytes)
-            stored = f"* REPLACE ({INLINE} AS value)"
-            self._cursor.execute(f"INSERT INTO {row_set.table} SELECT {stored} FROM {rows}")
+            self._cursor.execute(_insert(row_set, "kv", f"SELECT * REPLACE ({INLINE} AS value) FROM {rows}"))
         note_imports(self._cursor, flush)
         return mark
 
@@ -238,8 +244,11 @@ class FlushWriter:
         # With `UPDATE ... FROM`, or with a second condition, DuckDB would read all keys instead of using its index.
         later = "(SELECT at_ms FROM (SELECT key AS name, expires_at AS at_ms FROM extended) WHERE name = key)"
         raised = f"CASE WHEN expires_at IS NOT NULL THEN greatest(expires_at, {later}) END"
+        changes = f"expires_at = {raised}"
+        if row_set.has_checksums:
+            changes += f", head_sum = xor(head_sum, xor({expiry_sum('expires_at')}, {expiry_sum(raised)}))"
         for wanted in self._find("extended", row_set, keys):
-            self._cursor.execute(f"UPDATE {row_set.table} SET expires_at = {raised} WHERE {wanted}")
+            self._cursor.execute(f"UPDATE {row_set.table} SET {changes} WHERE {wanted}")
 
     def _find(self, source: str, row_set: RowSet, keys: int) -> Iterator[str]:
         """Yield conditions for the records of a source's keys. Few keys are looked up in the index, many are joined."""
@@ -264,8 +273,8 @@ class FlushWriter:
             ranges = self._file.layout.owners[flush.group].tablespaces[row_set.tablespace]
             is_own = f"{index_among(ranges)} % 2 = 1"
         for name, table, statement in (
-            ("rolled_back", "oplog", _LOG_ROLLED_BACK),
-            ("operations", "oplog", _LOG),
+            ("rolled_back", "oplog", _insert(row_set, "oplog", _LOG_ROLLED_BACK)),
+            ("operations", "oplog", _insert(row_set, "oplog", _LOG)),
             ("txns", "txns", _APPEND),
             ("traces", "traces", _APPEND),
         ):
@@ -311,11 +320,15 @@ class FlushWriter:
         self._cursor.register("chunk", rows)
         try:
             with transaction(self._cursor):
-                self._load(self._cursor, load.table, rows, scope)
+                self._load(self._cursor, load, rows, scope)
         finally:
             self._cursor.unregister("chunk")
 
-    def _load(self, db: DuckDBPyConnection, name: str, rows: Any, scope: Scope) -> None:
+    def _load(self, db: DuckDBPyConnection, load: Load, rows: Any, scope: Scope) -> None:
+        name = load.table
+        if name == "clients" and load.is_merged:
+            db.execute(RAISE_FLOORS.format(f"SELECT {scope.number}, * FROM chunk"))
+            return
         if name in ("requests", "clients"):
             db.execute(f"INSERT INTO state.{name} SELECT {scope.number}, * FROM chunk")
             return
@@ -328,8 +341,15 @@ class FlushWriter:
         if "value" in rows.column_names:
             self._store_large(rows, "chunk")
             columns = f"* REPLACE ({INLINE} AS value)"
+            self._file.may_lack_checksums |= "head_sum" not in rows.column_names or rows["head_sum"].null_count > 0
+        if name == "kv" and load.is_merged:
+            is_older = "own.key = chunk.key AND (own.epoch, own.seq) < (chunk.epoch, chunk.seq)"
+            db.execute(f"DELETE FROM {row_set.table} AS own USING chunk WHERE {is_older}")
+            absent = f"({own}) ANTI JOIN {row_set.table} USING (key)"
+            db.execute(f"INSERT INTO {row_set.table} BY NAME SELECT {columns} FROM {absent}")
+            return
         if name == "kv":
-            if scalar(db, f"INSERT INTO {row_set.table} SELECT {columns} {own}") < rows.num_rows:
+            if scalar(db, f"INSERT INTO {row_set.table} BY NAME SELECT {columns} {own}") < rows.num_rows:
                 raise ValueError("it has keys outside the ranges of its snapshot")
             return
         segment = next(self._file.segments)
@@ -356,6 +376,19 @@ class FlushWriter:
         for name in self._sources:
             self._cursor.unregister(name)
         self._cursor.close()
+
+
+def has_format_3(effect: Flush | Load) -> bool:
+    """Return whether a write needs the columns of format 3. It may arrive before the map that says so."""
+    if isinstance(effect, Load):
+        return bool(effect.chunk) and "head_sum" in columns_of(effect.chunk)
+    has_times = any(logged.has_times for logged in effect.batches)
+    return has_times or any("time_ms" in imports.decode_chunk(own.chunk).column_names for own in effect.imports)
+
+
+def _insert(row_set: RowSet, table: str, rows: str) -> str:
+    target = row_set.table if table == "kv" else "state.oplog"
+    return f"INSERT INTO {target} BY NAME {to_store(table, rows, row_set.has_checksums)}"
 
 
 def _is_own(row_set: RowSet) -> str:
@@ -417,7 +450,7 @@ def _operations(batches: Iterable[LoggedBatch]) -> Any:
 def _operations_piece(batches: list[LoggedBatch]) -> Any:
     """Build a piece of that table. A fully applied batch costs no Python work per row."""
     keys, values, kinds, outcomes = list[bytes](), list[bytes | None](), bytearray(), bytearray()
-    clients, numbers = list[str | None](), list[int | None]()
+    clients, numbers, sums = list[str | None](), list[int | None](), list[int]()
     expires_at: list[int | None] = []  # ends with the last batch that has a TTL
     runs = []  # for each batch: its end, then its values for the columns of `_RUNS`
     for logged in batches:
@@ -428,6 +461,8 @@ def _operations_piece(batches: list[LoggedBatch]) -> Any:
         begin, count = len(keys), len(applied)
         keys += batch.keys
         values += batch.values or [None] * count
+        whole: Any = batch.values if batch.values and None not in batch.values else [v or b"" for v in values[begin:]]
+        sums += map(crc32, whole, range(logged.first, logged.first + count))
         kinds += batch.kinds
         outcomes += applied
         if batch.ttls_ms:
@@ -438,7 +473,8 @@ def _operations_piece(batches: list[LoggedBatch]) -> Any:
             own_numbers = [number] * count
         clients += map(b.shown_client, batch.clients) if batch.clients else [b.shown_client(client)] * count
         numbers += own_numbers or [None] * count
-        runs.append((begin + count, begin, logged.epoch, logged.first, logged.time_ms, head in (b.DECIDE, b.TXN_STEP)))
+        is_txn = head in (b.DECIDE, b.TXN_STEP)
+        runs.append((begin + count, begin, logged.epoch, logged.first, logged.time_ms, logged.has_times, is_txn))
 
     count, (ends, *columns) = len(keys), zip(*runs, strict=True)
     run_ends = pa.array(ends, pa.int32())
@@ -449,7 +485,7 @@ def _operations_piece(batches: list[LoggedBatch]) -> Any:
     ]
     expiries = expires_at + [None] * (count - len(expires_at)) if expires_at else pa.nulls(count, pa.int64())
     places = _ROW_INDEXES.slice(0, count) if count <= len(_ROW_INDEXES) else range(count)
-    own = [_codes(kinds), keys, values, expiries, clients, numbers, are_txns, _codes(outcomes)]
+    own = [_codes(kinds), keys, values, sums, expiries, clients, numbers, are_txns, _codes(outcomes)]
     return _table(_OPERATIONS, [places, *heads, *own])
 
 

@@ -13,7 +13,9 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core.disk import HistoryOf, VersionRow
 from bus_kv.protocol.codec import EPOCH, SEQ
 from nodes.storage.schema import LISTED_SEGMENT, OP_NAME, ROLLED_BACK, blob, key_hash, scalar, up_to
+from nodes.storage.state.checksums import check_value, if_sound
 from nodes.storage.state.file import StateFile
+from nodes.storage.state.layout import RowSet
 from nodes.storage.state.purges import unpurged
 from nodes.storage.state.values import IS_LARGE, read_large
 
@@ -36,20 +38,29 @@ def list_keys(db: DuckDBPyConnection) -> bool:
     return True
 
 
-def read_history(db: DuckDBPyConnection, file: StateFile, tablespace: int, query: HistoryOf) -> Iterator[VersionRow]:
+def read_history(db: DuckDBPyConnection, file: StateFile, row_set: RowSet, query: HistoryOf) -> Iterator[VersionRow]:
     """Yield up to `query.limit` versions, newest first. Call this in a transaction. Raises duckdb.Error."""
     has_hash = f"key_hash = {key_hash(blob(query.key))}" if file.is_hashed else "true"
-    conditions = [has_hash, f"key = {blob(query.key)}", f"space = {tablespace}", f"outcome <> {ROLLED_BACK}"]
+    conditions = [has_hash, f"key = {blob(query.key)}", f"space = {row_set.tablespace}", f"outcome <> {ROLLED_BACK}"]
     if query.before is not None:
         conditions.append(up_to((query.before[EPOCH], query.before[SEQ] - 1)))
-    columns, left = f"epoch, seq, {OP_NAME}, value, time_ms, client, number, {IS_LARGE['oplog']}", query.limit
-    oplog = f"state.oplog {unpurged(db)}"
+    conditions.append(if_sound("oplog"))
+    columns = f"epoch, seq, {OP_NAME}, value, time_ms, client, number, value_sum, {IS_LARGE['oplog']}"
+    oplog, left = f"{row_set.oplog} AS oplog {unpurged(db)}", query.limit
     for segments in _segments_with(db, has_hash) if file.is_hashed else ["true"]:
         rows = f"FROM {oplog} WHERE {segments} AND {' AND '.join(conditions)} ORDER BY epoch DESC, seq DESC"
         found = db.execute(f"SELECT {columns} {rows} LIMIT {left}").fetchall()
         large = read_large(db, [(query.key, row[0], row[1]) for row in found if row[-1]], query.bytes_max)
-        for epoch, seq, op, value, time_ms, client, number, is_large in found:
-            yield epoch, seq, op, next(large) if is_large else value, time_ms, client, number
+        for epoch, seq, op, value, time_ms, client, number, value_sum, is_large in found:
+            yield (
+                epoch,
+                seq,
+                op,
+                check_value(next(large) if is_large else value, seq, value_sum),
+                time_ms,
+                client,
+                number,
+            )
         if not (left := left - len(found)):
             return
 

@@ -19,6 +19,7 @@ import cbor2
 from bus_kv.protocol.codec import Position
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_detached
 from nodes.storage.schema import within
+from nodes.storage.state.checksums import as_stored
 
 SPARE_TABLESPACES = 2
 """Tablespaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""
@@ -31,10 +32,21 @@ class RowSet:
     tablespace: int
     reach: Ranges
     """The owner's tokens, extended over adjacent free ones so that conditions need fewer bounds."""
+    has_checksums: bool
 
     @property
     def table(self) -> str:
         return f"state.kv_{self.tablespace}"
+
+    @property
+    def records(self) -> str:
+        """`table` for reading. It has the columns of format 3."""
+        return as_stored("kv", self.table, self.has_checksums)
+
+    @property
+    def oplog(self) -> str:
+        """The same for the oplog of all tablespaces."""
+        return as_stored("oplog", "state.oplog", self.has_checksums)
 
     @property
     def is_alone(self) -> bool:
@@ -75,7 +87,7 @@ EMPTY_SCOPE = Scope(0, (), {}, ())
 
 def records_in(row_sets: Iterable[RowSet]) -> str | None:
     """Return an SQL relation with the records of these row sets, or None if there are none."""
-    selects = [f"FROM {row_set.table} WHERE {row_set.own_keys}" for row_set in row_sets]
+    selects = [f"FROM {row_set.records} WHERE {row_set.own_keys}" for row_set in row_sets]
     return f"({' UNION ALL '.join(selects)})" if selects else None
 
 
@@ -102,6 +114,8 @@ class Layout:
     dead: Mapping[int, Ranges] = field(default_factory=dict)
     """Dead tokens by tablespace. Every tablespace has an entry."""
     last_number: int = 0
+    has_checksums: bool = False
+    """Whether the tables have the columns of format 3. It is here so that a reader notices the change."""
 
     @cached_property
     def owned(self) -> dict[int, Ranges]:
@@ -115,7 +129,7 @@ class Layout:
         for tablespace, own in sorted(owner.tablespaces.items()):
             others = _union([self.owned[tablespace], self.dead[tablespace], owner.ranges]) - own
             gaps = [gap for gap in (ALL_TOKENS - others).pairs if own.clipped(*gap)]
-            row_sets.append(RowSet(tablespace, Ranges.of(gaps)))
+            row_sets.append(RowSet(tablespace, Ranges.of(gaps), self.has_checksums))
         return Scope(owner.number, tuple(row_sets), owner.sources, owner.floors)
 
     def tablespace_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:
@@ -184,19 +198,19 @@ class Layout:
 
     def encode(self) -> bytes:
         owners = {n: (o.number, o.tablespaces, o.sources, o.floors) for n, o in self.owners.items()}
-        return cbor2.dumps([owners, self.dead, self.last_number])
+        return cbor2.dumps([owners, self.dead, self.last_number, *[True] * self.has_checksums])
 
 
 def decode_layout(encoded: bytes) -> Layout:
     def typed(tablespaces: dict[int, list[bytes]]) -> dict[int, Ranges]:
         return {tablespace: Ranges(bounds) for tablespace, bounds in tablespaces.items()}
 
-    fields, dead, last_number = cbor2.loads(encoded)
+    fields, dead, last_number, *has_checksums = cbor2.loads(encoded)
     owners = {
         name: Owner(number, typed(tablespaces), {n: tuple(at) for n, at in sources.items()}, (*floors,))
         for name, (number, tablespaces, sources, floors) in fields.items()
     }
-    return Layout(owners, typed(dead), last_number)
+    return Layout(owners, typed(dead), last_number, any(has_checksums))
 
 
 def _successor(owner: Owner, other: Owner, tablespaces: Mapping[int, Ranges], last: Position) -> Owner:

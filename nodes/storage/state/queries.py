@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -21,12 +21,13 @@ from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_detached, keyspace_i
 from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
 from nodes.storage.state.changes import read_changes, read_forgotten
+from nodes.storage.state.checksums import check_value, if_sound
 from nodes.storage.state.file import StateFile, transaction
 from nodes.storage.state.history import read_history
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.purges import kept_versions
 from nodes.storage.state.snapshot import ChunkReader, rows_of
-from nodes.storage.state.values import read_large, with_large
+from nodes.storage.state.values import read_large, with_values
 
 Row: TypeAlias = tuple[Any, ...]
 OplogRow = TypeVar("OplogRow", disk.VersionRow, disk.ChangeRow)
@@ -103,19 +104,24 @@ class Reader:
         self._lookup_keys = min(file.memory_mb // 3, LOOKUP_KEYS_MAX)
 
     def read(self, query: disk.PointQuery) -> disk.Answered:
-        """Execute a query. Raises duckdb.Error.
+        """Execute a query. Raises duckdb.Error."""
+        return self._in_one_scope(query.group, lambda: self._answer(query))
 
-        Readers take no lock. Instead, the query is repeated if the group's scope changed while it ran.
-        """
+    def salvage(self, query: disk.SnapshotRead) -> disk.Answered:
+        """Answer a query whose `read` has found damage. Raises duckdb.Error."""
+        return self._in_one_scope(query.group, lambda: query.answer(self._chunks.salvage(self._holding, query)))
+
+    def _in_one_scope(self, group: str, read: Callable[[], disk.Answered]) -> disk.Answered:
+        """Readers take no lock. Instead, a query is repeated if the group's scope changed while it ran."""
         while True:
-            self._holding = self.file.scopes.get(query.group, EMPTY_SCOPE)
+            self._holding = self.file.scopes.get(group, EMPTY_SCOPE)
             try:
-                answered = self._answer(query)
+                answered = read()
             except duckdb.Error:
-                if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
+                if self._holding is self.file.scopes.get(group, EMPTY_SCOPE):
                     raise
             else:
-                if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
+                if self._holding is self.file.scopes.get(group, EMPTY_SCOPE):
                     return answered
 
     def _answer(self, query: disk.PointQuery) -> disk.Answered:
@@ -165,24 +171,25 @@ class Reader:
     # ---- records ----
 
     def _lookup(self, query: disk.Lookup) -> list[disk.RecordRow]:
-        heads = self._read_keys("value_bytes", query.heads)
+        """The sender checks that a value has the version in its index, whose heads were checked when they were read."""
+        heads = self._read_keys(f"{if_sound('kv', 'value_bytes')}, epoch, seq, expires_at, time_ms", query.heads)
         rows: list[Row] = [(key, disk.Unread(length), *rest) for key, length, *rest in heads]
-        rows += self._read_keys("value", query.whole)
-        large = [row for row in rows if row[1] is None]
-        values = read_large(self._cursor, [(key, epoch, seq) for key, _, epoch, seq, *_ in large])
-        # A value that is gone was overwritten meanwhile, and the sender knows that.
-        rows += [(key, value, *rest) for (key, _, *rest), value in zip(large, values, strict=True)]
-        return [row for row in rows if row[1] is not None]
+        found = self._read_keys("value, epoch, seq, value_sum", query.whole)
+        large = read_large(self._cursor, [(key, epoch, seq) for key, value, epoch, seq, _ in found if value is None])
+        for key, inline, epoch, seq, value_sum in found:
+            # A large value that is gone was overwritten meanwhile, and the sender knows that.
+            if (value := next(large) if inline is None else inline) is not None:
+                rows.append((key, check_value(value, seq, value_sum), epoch, seq, None, None))
+        return rows
 
-    def _read_keys(self, value: str, keys: list[bytes]) -> list[Row]:
-        """Read the records of these keys. `value` names the column: `value`, or the much cheaper `value_bytes`."""
+    def _read_keys(self, columns: str, keys: list[bytes]) -> list[Row]:
+        """Read the key and these columns of some records. Each column costs about as much as finding the row."""
         rows: list[Row] = []
         for row_set in self._holding.row_sets:
             own = keys if row_set.is_alone else [*filter(row_set.reach.has, keys)]
             for at in range(0, len(own), self._lookup_keys):
                 wanted = key_among(own[at : at + self._lookup_keys])
-                statement = f"SELECT key, {value}, epoch, seq, expires_at, NULL FROM {row_set.table} WHERE {wanted}"
-                rows += self._fetch(statement, [])
+                rows += self._fetch(f"SELECT key, {columns} FROM {row_set.records} WHERE {wanted}", [])
         return rows
 
     def _save(self, query: disk.SaveRecords) -> list[str]:
@@ -195,8 +202,8 @@ class Reader:
             number, policy = keyspace_in(prefix)
             name = f"{query.group}-{query.keyspaces.get(prefix, number)}-{mark.epoch}-{mark.last}"
             paths.append(self.file.path.with_name(f"{name}.parquet"))
-            columns = f"key, {USER_KEY[policy]} AS name, value, epoch, seq, expires_at"
-            statement = f"SELECT {columns} FROM ({records} WHERE key >= ? AND key < ?)"
+            columns = f"key, {USER_KEY[policy]} AS name, value, epoch, seq, expires_at, value_sum"
+            statement = f"SELECT {columns} FROM ({records} WHERE key >= ? AND key < ? AND {if_sound('kv')})"
             self._write_file(paths[-1], statement, [*token_range(prefix)])
         return [*map(str, paths)]
 
@@ -205,12 +212,12 @@ class Reader:
         import pyarrow.parquet as pq
 
         rows: Any = self._cursor.sql(statement, params=parameters).to_arrow_reader(SAVED_ROWS)
-        schema = rows.schema.remove(1)  # the user's key takes the place of the token
+        schema = rows.schema.remove(len(rows.schema) - 1).remove(1)  # the user's key takes the place of the token
         try:
             with pq.ParquetWriter(path, schema) as writer, self.file.cursor() as db:
                 for batch in rows:
-                    for part in with_large(db, pa.table(batch)):
-                        writer.write_table(part.drop_columns("key").rename_columns({"name": "key"}))
+                    for part in with_values(db, pa.table(batch)):
+                        writer.write_table(part.drop_columns(["key", "value_sum"]).rename_columns({"name": "key"}))
             sync_file(path)  # the records may be deleted next
             sync_directory(path.parent)
         except OSError as error:
@@ -229,7 +236,8 @@ class Reader:
         (start, range_end, *_), records = walk.ranges, records_in(self._holding.row_sets)
         if records and start >= walk.section_end:
             walk.section_end = min([end for end in walk.section_ends if end > start])
-            head = f"[value_bytes, epoch, seq, coalesce(expires_at, {disk.NEVER_MS}), 0, 0]::BIGINT[6] AS head"
+            times = f"coalesce(expires_at, {disk.NEVER_MS}), coalesce(time_ms, 0)"
+            head = f"[{if_sound('kv', 'value_bytes')}, epoch, seq, {times}, 0]::BIGINT[6] AS head"
             section = within(walk.ranges & Ranges([start, walk.section_end]))
             statement = f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
             walk.rows = self._cursor.sql(statement).to_arrow_table()
@@ -300,11 +308,11 @@ class Reader:
         return self._runs_in([s for s in spans if s[0] in half]) | self._runs_in([s for s in spans if s[0] not in half])
 
     def _history_of(self, query: disk.HistoryOf) -> list[disk.VersionRow]:
-        tablespaces = [s.tablespace for s in self._holding.row_sets if s.reach.has(query.key)]
-        if not tablespaces:
+        row_sets = [row_set for row_set in self._holding.row_sets if row_set.reach.has(query.key)]
+        if not row_sets:
             return []
         with transaction(self._cursor, read_only=True):
-            return _page(read_history(self._cursor, self.file, tablespaces[0], query), query.bytes_max)
+            return _page(read_history(self._cursor, self.file, row_sets[0], query), query.bytes_max)
 
 
 def _page(rows: Iterable[OplogRow], bytes_max: int) -> list[OplogRow]:

@@ -41,7 +41,7 @@ SELECT max(time_ms) FROM (
 ) WHERE later > {}
 """
 """The time of the newest segment after which more than this many of the stored large values were written."""
-_RAISE_FLOORS = """
+RAISE_FLOORS = """
 INSERT INTO state.clients {}
 ON CONFLICT (owner, client) DO UPDATE SET
     floor = greatest(floor, excluded.floor), time_ms = greatest(time_ms, excluded.time_ms)
@@ -136,7 +136,7 @@ class Retention:
             "SELECT knower, client, max(last), max(time_ms) "
             f"FROM (FROM state.requests WHERE {is_old}) AS requests JOIN {known} ON {_IS_KNOWN} GROUP BY ALL"
         )
-        db.execute(_RAISE_FLOORS.format(floors))
+        db.execute(RAISE_FLOORS.format(floors))
         db.execute(f"DELETE FROM state.requests WHERE {is_old}")
         db.execute(f"DELETE FROM state.requests WHERE owner NOT IN (SELECT source FROM {known})")
         used = db.execute(
@@ -193,7 +193,7 @@ def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> LayoutChange:
             "SELECT successor, client, max(floor), max(time_ms) FROM state.clients "
             f"JOIN (VALUES {', '.join(map(str, pairs))}) AS successors(successor, owner) USING (owner) GROUP BY ALL"
         )
-        db.execute(_RAISE_FLOORS.format(floors))
+        db.execute(RAISE_FLOORS.format(floors))
     owners = {name: replace(owner, floors=()) for name, owner in layout.owners.items()}
     return LayoutChange(replace(layout, owners=owners))
 

@@ -5,19 +5,18 @@ SQL_THREADS feed the SQL processes. A commit waits for none of them: acknowledge
 memory until their flush is durable.
 
 Between flushes the flush thread does maintenance: the background tasks in `StateStore`, and checkpoints. If the disk is
-full, a flush is retried until there is space. A damaged file stops the node.
+full, a flush is retried until there is space. Damage is reported, and fails only what needs the damaged part.
 """
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -27,34 +26,39 @@ import duckdb
 
 from bus_kv.core import disk
 from bus_kv.core.counters import Durations
-from bus_kv.core.machine import Checkpointed, Event, FlushStalled, MaintenanceFailed, ReadFailed
+from bus_kv.core.machine import Checkpointed, Damaged, Event, FlushStalled, MaintenanceFailed
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
+from bus_kv.protocol.integrity import CHECKSUM_FORMAT, Damage
+from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_detached
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
 from nodes.memory import Budget
-from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
+from nodes.storage.damage import DamagedFiles, DiskError, DiskFull, delete_old_files, read_note, write_note
+from nodes.storage.log import STALL_RETRY_S
 from nodes.storage.sandbox.runner import SqlRunner
 from nodes.storage.state.file import (
     CanReplay,
     Invalidated,
     NoMemory,
     StateFile,
-    disk_errors,
+    damaged,
     explain,
     first_line,
     is_bad_input,
     is_corruption,
     is_out_of_memory,
+    opening_errors,
 )
-from nodes.storage.state.flush import FlushWriter
+from nodes.storage.state.flush import FlushWriter, has_format_3
 from nodes.storage.state.history import list_keys
 from nodes.storage.state.memory import MemoryLimit
 from nodes.storage.state.purges import Eraser
 from nodes.storage.state.queries import Reader, clients_of, unreadable
 from nodes.storage.state.read_transactions import SqlReads
 from nodes.storage.state.retention import Retention
+from nodes.storage.state.scrub import ChecksumFiller, FileChecker, accept_counts, count_damage, miscounted, sum_records
 from nodes.storage.state.values import collect_large
 from nodes.storage.state.views import ScanRefused
 
@@ -83,6 +87,8 @@ CHECKPOINT_RETRY_S = 1.0
 TASK_PAUSE = 2
 """Pause between two steps of a background task, as a multiple of a step's duration."""
 TASK_RETRY_S = 2.0
+DAMAGE_RETRY_S = 5.0
+"""Pause of a flush that has met damage. It waits for the repair, unless the disk has only failed for a moment."""
 LISTING_INTERVAL_S = 10.0
 URGENT_S = 1.0
 """Delay of maintenance after an urgent flush, because the next step of the handoff follows soon."""
@@ -132,6 +138,13 @@ class StateStore:
         self._retention = Retention(knobs)
         self.history_ms: Callable[[], Mapping[bytes, int]] = dict
         """Returns the keyspaces' own retention times, by prefix. The flush thread calls it. Set it before `start`."""
+        self.format: Callable[[], int] = lambda: format
+        """Returns the format of the directory, in the same way."""
+        self._is_damaged = False
+        """Background tasks then stop, because they would act on wrong rows or fail again."""
+        self._can_checkpoint = True
+        self._filler = ChecksumFiller(self._file)
+        self._checker: FileChecker | None = None
         self._checkpoint_wal_bytes = min(CHECKPOINT_WAL_BYTES, (budget.duckdb_mb << 20) // CHECKPOINT_MEMORY_SHARE)
         self._checkpoint_interval_ns = int(knobs.checkpoint_interval_s * SECOND_NS)
         self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
@@ -149,6 +162,8 @@ class StateStore:
             _BackgroundTask("the deletion of purged history", Eraser(self._file).step, knobs.retention_interval_s),
             _BackgroundTask("the deletion of large values", self._collect, knobs.retention_interval_s),
             _BackgroundTask("the listing of the oplog's keys", self._list_keys, LISTING_INTERVAL_S),
+            _BackgroundTask("the conversion to format 3", self._convert, 0.0),
+            _BackgroundTask("the checksums of old rows", self._filler.step, 0.0),
         ]
         self._failures: dict[str, list[str]] = {}
         """The reasons of the latest failures in a row, by task."""
@@ -158,12 +173,12 @@ class StateStore:
         """Clients of the last detached range taken. A retried flush needs them after the detached range is gone."""
         self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
-        self._flushes = SimpleQueue[disk.StateWrite | None]()
+        self._flushes = SimpleQueue[disk.StateWrite | disk.CheckFiles | None]()
         """It needs no limit, because each group has at most one flush in progress."""
         self._lookups, self._pages = SimpleQueue[disk.PointQuery | None](), SimpleQueue[disk.PointQuery | None]()
         self._sqls, self._scan_steps = SimpleQueue[tuple[int, disk.Sql] | None](), SimpleQueue[disk.ScanStep | None]()
         self._sql_runner, self._sql_reads = SqlRunner(budget.sql_mb), SqlReads(self._file)
-        self._closing = threading.Event()
+        self._closing, self._note_lock = threading.Event(), threading.Lock()
         works: list[tuple[str, Callable[[], None]]] = [
             ("state_flush_all", self._flush_all),
             ("state_answer_lookups", partial(self._serve, self._lookups, self._lookup_reader)),
@@ -189,16 +204,26 @@ class StateStore:
 
     def keep_only(self, groups: set[str]) -> None:
         """Drop all other groups. Detached ranges are kept. Raises DiskError."""
-        with disk_errors(self.path):
+        with opening_errors(self.path):
             for group in sorted(self._file.marks.keys() - groups):
                 if not is_detached(group):
                     self._file.drop(group)
 
     def clients(self) -> dict[str, disk.Clients]:
         """Return the highest known request number of each client, by group. Raises DiskError."""
-        with disk_errors(self.path), self._file.cursor() as cursor:
+        with opening_errors(self.path), self._file.cursor() as cursor:
             scopes = self._file.scopes.items()
             return {id: clients_of(cursor, own) for id, own in scopes if not is_detached(id)}
+
+    def check_counts(self) -> None:
+        """Note damage if a group has more or fewer records than its log has created. Raises DiskError.
+
+        The watermarks then take the numbers that are on disk. So an operator accepts the loss by deleting the note.
+        """
+        with opening_errors(self.path):
+            if counts := self._file.do(partial(miscounted, self._file)):
+                write_note(self.path.parent, count_damage(self._file, counts))
+                accept_counts(self._file, counts)
 
     # ---- the interface of the running store ----
 
@@ -215,12 +240,34 @@ class StateStore:
         elif isinstance(effect, disk.StateWrite):
             self._note_urgency(effect)
             self._flushes.put(effect)
+        elif isinstance(effect, disk.CheckFiles):
+            self._flushes.put(effect)
+        elif isinstance(effect, disk.NoteDamage | disk.DeleteOldFiles):  # the other threads may be stuck in the damage
+            NamedThread(target=partial(self._change_directory, effect), name="state_directory", daemon=True).start()
         elif isinstance(effect, disk.Sql):
             self._offer(effect, self._sqls, (self._clock.now_ns(), effect), SQL_QUERIES_MAX)
         elif isinstance(effect, disk.ScanStep):
             self._offer(effect, self._scan_steps, effect, QUERIES_MAX)
         else:
             self._offer(effect, self._lookups if isinstance(effect, LOOKUPS) else self._pages, effect, QUERIES_MAX)
+
+    def _change_directory(self, effect: disk.NoteDamage | disk.DeleteOldFiles) -> None:
+        directory = self.path.parent
+        if isinstance(effect, disk.DeleteOldFiles):
+            delete_old_files(directory, effect.incarnation)
+            return
+        self._is_damaged = True
+        with self._note_lock:
+            try:
+                noted = read_note(directory)
+                if not self._closing.is_set() and (noted is None or noted.kind == "unreadable"):
+                    write_note(directory, effect.damage)
+            except OSError as error:
+                log.warning("the damage cannot be noted in %s: %s", directory, error.strerror)
+
+    def _report(self, damage: Damage) -> None:
+        self._is_damaged = True
+        self._on_event(Damaged(damage))
 
     def _offer(self, query: Read, queue: SimpleQueue[Item], item: Item, items_max: int) -> None:
         if queue.qsize() < items_max:
@@ -248,7 +295,8 @@ class StateStore:
     def close(self, deadline_s: float = 5.0) -> None:
         """Finish the current flush, checkpoint, and close the file. Queued effects are dropped."""
         deadline_ns = self._clock.now_ns() + int(deadline_s * SECOND_NS)
-        self._closing.set()
+        with self._note_lock:  # no note may follow the files into the next incarnation
+            self._closing.set()
         queues: list[SimpleQueue[Any]] = [self._flushes, self._lookups, self._pages, self._scan_steps]
         for queue in queues + [self._sqls] * SQL_THREADS:
             queue.put(None)  # wakes one thread
@@ -269,7 +317,11 @@ class StateStore:
 
     def _serve(self, queries: SimpleQueue[disk.PointQuery | None], reader: Reader) -> None:
         while (query := self._take(queries)) is not None:
-            self._on_event(self._execute(query, reader.read))
+            answered = self._execute(query, reader.read)
+            is_damage = isinstance(answered.result, disk.Failed) and answered.result.is_damage
+            if is_damage and isinstance(query, disk.SnapshotRead):
+                answered = self._execute(query, reader.salvage)
+            self._on_event(answered)
 
     def _serve_sql(self) -> None:
         while (item := self._take(self._sqls)) is not None:
@@ -301,10 +353,9 @@ class StateStore:
             return query.answer(disk.Failed(str(error)))
         except duckdb.Error as error:
             if is_corruption(error):
-                self._on_failure(explain(self.path, error))
-            elif os.strerror(errno.EIO) in str(error):
-                self._on_event(ReadFailed(first_line(error)))
-            elif is_out_of_memory(error) and isinstance(query, disk.PointQuery) and self._grow_memory():
+                self._report(damaged(self.path, first_line(error)).damage)
+                return query.answer(replace(unreadable(first_line(error)), is_damage=True))
+            if is_out_of_memory(error) and isinstance(query, disk.PointQuery) and self._grow_memory():
                 return self._execute(query, read)
             return query.answer(unreadable(first_line(error)))
         except Exception as error:  # otherwise requests would hang on a dead thread
@@ -319,7 +370,9 @@ class StateStore:
                 effect = self._take(self._flushes, self._idle_s())
                 if (memory_mb := self.memory.mb) != self._file.memory_mb:
                     self._file.limit_memory(memory_mb)
-                if effect is not None:
+                if isinstance(effect, disk.CheckFiles):
+                    self._on_event(effect.answer(self._check_files(effect)))
+                elif effect is not None:
                     began_ns = self._clock.now_ns()
                     result = self._write_until_done(effect)
                     self.flushes.add(self._clock.now_ns() - began_ns)
@@ -349,7 +402,7 @@ class StateStore:
     def _idle_s(self) -> float:
         """Return how long to wait for a flush before the next maintenance."""
         due_ns = min([task.due_ns for task in self._tasks if task.has_more], default=None)
-        if due_ns is None:
+        if due_ns is None or self._is_damaged:
             return IDLE_S
         due_ns = max(due_ns, self._urgent_until_ns)
         return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
@@ -374,12 +427,13 @@ class StateStore:
                     if reason != stall:
                         stall = reason
                         self._on_event(FlushStalled(reason))
-                    self._wait()
+                    self._wait(DAMAGE_RETRY_S if self._is_damaged else STALL_RETRY_S)
         if stall:
             self._on_event(FlushStalled(""))
         return result
 
     def _write(self, effect: disk.StateWrite) -> disk.Answered:
+        self._convert(effect)
         if isinstance(effect, disk.Flush):
             answer = effect.answer(self._flush(effect))
         elif isinstance(effect, disk.Drop):
@@ -392,6 +446,15 @@ class StateStore:
         if not (isinstance(effect, disk.Load) and effect.table):
             self._file.confirm()
         return answer
+
+    def _convert(self, effect: disk.StateWrite | None = None) -> bool:
+        """Give the file the columns of format 3, once the previous release cannot return. No more work is left."""
+        if self._file.layout.has_checksums:
+            return False
+        if self.format() >= CHECKSUM_FORMAT or (isinstance(effect, disk.Flush | disk.Load) and has_format_3(effect)):
+            self._file.add_checksums()
+            self._checkpoint()  # the new columns are in memory until then
+        return False
 
     def _load(self, load: disk.Load) -> None:
         mark = self._file.marks.get(load.group)
@@ -413,7 +476,27 @@ class StateStore:
             self._prepare(flush)
             self._flushed_bytes += self._writer.write(flush)
         clients = self._taken_clients[detached] if flush.takes else ()
-        return disk.Flushed(file.marks[group], file.marks[detached] if flush.gives else None, clients)
+        sums = self._sums(group, flush.compared) if flush.compared else None
+        return disk.Flushed(file.marks[group], file.marks[detached] if flush.gives else None, clients, sums)
+
+    def _sums(self, group: str, wanted: SumsWanted) -> list[BucketSum] | None:
+        """The flush is complete, whatever becomes of this."""
+        try:
+            return self._file.do(lambda db: sum_records(db, self._file.scopes[group], wanted))
+        except duckdb.Error as error:
+            self._recover(error)
+            return None
+
+    def _check_files(self, check: disk.CheckFiles) -> disk.FilesChecked:
+        if check.is_first or self._checker is None:
+            self._checker = FileChecker(self._file, lambda: self._convert() or self._filler.step(), self._report)
+        began_ns = self._clock.now_ns()
+        try:
+            self._checker.step()
+        except duckdb.Error as error:
+            log.warning("the scrub has skipped a part of %s: %s", self.path, first_line(error))
+            self._recover(error)
+        return self._checker.progress._replace(took_ns=self._clock.now_ns() - began_ns)
 
     def _prepare(self, flush: disk.Flush) -> None:
         """Read the clients of a detached range that the flush takes, and give its other new ranges a tablespace."""
@@ -452,7 +535,7 @@ class StateStore:
                 time.sleep(FREEING_PAUSE_S)
 
     def _recover(self, error: duckdb.Error) -> str:
-        """Prepare a retry. Return the reason to wait for space or memory, or "" to retry now. Raises DiskError."""
+        """Prepare a retry. Return the reason to wait, or "" to retry now. Raises DiskError."""
         problem = explain(self.path, error)
         if isinstance(problem, NoMemory):
             has_grown = self._grow_memory()
@@ -464,8 +547,15 @@ class StateStore:
             return str(problem)
         if isinstance(problem, Invalidated):
             log.warning("%s; reopening it", problem)
+            if is_corruption(error):
+                self._report(damaged(self.path, first_line(error)).damage)
             self._reattach()
-            return ""
+            return "it is damaged" if is_corruption(error) else ""
+        if isinstance(problem, DamagedFiles):
+            # A key that the log creates exists already, so a deleted row has returned.
+            is_surplus = isinstance(error, duckdb.ConstraintException)
+            self._report(replace(problem.damage, kind="differs") if is_surplus else problem.damage)
+            return "it is damaged"
         raise problem
 
     def _grow_memory(self) -> bool:
@@ -474,8 +564,8 @@ class StateStore:
             self._file.limit_memory(self.memory.mb)
         return has_grown
 
-    def _wait(self) -> None:
-        if self._closing.wait(STALL_RETRY_S):
+    def _wait(self, wait_s: float = STALL_RETRY_S) -> None:
+        if self._closing.wait(wait_s):
             raise _Closed
 
     def _reattach(self) -> None:
@@ -500,7 +590,7 @@ class StateStore:
             return
         self._maintained_ns = now_ns
         for task in self._tasks:
-            if now_ns >= task.due_ns:
+            if now_ns >= task.due_ns and not self._is_damaged:
                 self._work_on(task)
         wal_bytes = self._file.wal_bytes()
         # Bulk appends bypass the WAL, so its size alone understates the work of a replay.
@@ -564,7 +654,9 @@ class StateStore:
         return self._file.is_hashed and self._file.do(list_keys)
 
     def _checkpoint(self) -> None:
-        """Move the WAL into the file. Without space or memory it is retried later. Raises DiskError for damage."""
+        """Move the WAL into the file. Without space or memory it is retried later. Raises DiskError."""
+        if not self._can_checkpoint:
+            return
         began_ns = self._clock.now_ns()
         wal_bytes = self._file.wal_bytes()
         try:
@@ -577,8 +669,9 @@ class StateStore:
                 raise problem from None
             self._note_failure("the checkpoint", str(problem))
         except duckdb.Error as error:
-            if is_corruption(error):
-                raise explain(self.path, error) from None
+            if is_corruption(error):  # the WAL still has everything, and the node can serve until its repair
+                self._can_checkpoint = False
+                self._report(damaged(self.path, first_line(error)).damage)
             self._note_failure("the checkpoint", first_line(error))
             if is_out_of_memory(error):
                 self._grow_memory()

@@ -19,6 +19,7 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core.disk import INLINE_BYTES_MAX
 from bus_kv.protocol.batch import DELETING
 from nodes.storage.schema import scalar
+from nodes.storage.state.checksums import WrongRow, wrong_values
 
 Version: TypeAlias = tuple[bytes, int, int]
 """(token, epoch, seq)."""
@@ -86,6 +87,14 @@ def _joined(db: DuckDBPyConnection, numbers: list[int]) -> dict[int, bytes]:
     for number, piece in zip(rows["number"].to_pylist(), rows["piece"].to_pylist(), strict=True):
         values.setdefault(number, []).append(piece)
     return {number: b"".join(pieces) for number, pieces in values.items()}
+
+
+def with_values(db: DuckDBPyConnection, rows: Any) -> Iterator[Any]:
+    """Yield the parts of `with_large`, once their values have matched their checksums. Raises WrongRow."""
+    for part in with_large(db, rows):
+        if wrong_values(part):
+            raise WrongRow
+        yield part
 
 
 def with_large(db: DuckDBPyConnection, rows: Any) -> Iterator[Any]:

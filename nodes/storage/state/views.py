@@ -12,7 +12,6 @@ from __future__ import annotations
 import operator
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from functools import cached_property
 from typing import Any
 
 from duckdb import DuckDBPyConnection
@@ -21,10 +20,11 @@ from bus_kv.core.disk import ShardBounds
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of
 from bus_kv.protocol.sql import Condition, Scan
 from nodes.storage import schema
+from nodes.storage.state.checksums import if_sound
 from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
 from nodes.storage.state.layout import RowSet
 from nodes.storage.state.purges import unpurged
-from nodes.storage.state.values import IS_LARGE, with_large
+from nodes.storage.state.values import with_values
 
 PIECE_BYTES = 16 << 20
 PIECE_ROWS = 8 * ROW_GROUP_ROWS
@@ -84,39 +84,36 @@ class Scans:
         names = _expressions(group, view, shards, own, scan["visible"])
         known = schema.COUNTED | schema.VIEWS[view]
         listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
-        source = row_set.table if view == "kv" else f"state.{view}"
-        parameters: list[Any] = []
-        chosen = [_in_shards(view, shards, row_set, ranges)]
+        source = {"kv": row_set.records, "oplog": row_set.oplog, "locks": schema.LOCKS}.get(view, f"state.{view}")
+        source += f" AS {view} {unpurged(self._db) if view == 'oplog' else ''}"
+        is_live, parameters = schema.unexpired(mark) if view == "kv" else ("true", [])
         if view == "locks":
-            source, parameters = schema.LOCKS, schema.locks_in(mark.held)
-        elif view == "kv":
-            is_live, parameters = schema.unexpired(mark)
-            chosen.append(is_live)
-        elif view == "oplog":
-            source += f" {unpurged(self._db)}"
-        is_chosen, tests, constants = " AND ".join(chosen), ["true"], []
+            parameters = schema.locks_in(mark.held)
+        # Conditions on values wait until the values are checked.
+        tests, value_tests, value_constants = [is_live], ["true"], list[Any]()
         for column, comparison, constant in conditions:
             if column not in _NAMES:
                 type, expression = known[column]
-                tests.append(f"({expression.format(**names)}) {comparison} CAST(? AS {type})")
+                own_tests, constants = (value_tests, value_constants) if column in _VALUES else (tests, parameters)
+                own_tests.append(f"({expression.format(**names)}) {comparison} CAST(? AS {type})")
                 constants.append(constant)
-        select, passes = f"SELECT {', '.join(listed)}", " AND ".join(tests)
+        passes = " AND ".join(tests)
+        if view == "kv":
+            passes = if_sound(view, passes)
+        elif view == "oplog":  # outside the check, the conditions let DuckDB skip most of the history
+            passes += f" AND {if_sound(view)}"
+        select, is_chosen = f"SELECT {', '.join(listed)}", _in_shards(view, shards, row_set, ranges)
         has_values = not _VALUES.isdisjoint([*columns, *[column for column, _, _ in conditions]])
-        is_large = IS_LARGE[view] if has_values and self._has_large else "false"
         for piece in self._pieces(view, row_set, has_values, shards):
-            rows = f"FROM {source} WHERE {is_chosen} AND {piece}"
-            statement = f"{select} {rows} AND NOT {is_large} AND {passes}"
-            yield self._db.sql(statement, params=[*parameters, *constants]).to_arrow_table()
-            if is_large != "false":
-                large = self._db.sql(f"SELECT * {rows} AND {is_large}", params=parameters).to_arrow_table()
-                for part in filter(len, with_large(self._db, large)):
-                    self._db.register("large_rows", part)
-                    statement = f"{select} FROM large_rows AS {view} WHERE {passes}"
-                    yield self._db.sql(statement, params=constants).to_arrow_table()
-
-    @cached_property
-    def _has_large(self) -> bool:
-        return bool(self._db.execute("SELECT 1 FROM state.large LIMIT 1").fetchall())
+            rows = f"FROM {source} WHERE {is_chosen} AND {piece} AND {passes}"
+            if not has_values:
+                yield self._db.sql(f"{select} {rows}", params=parameters).to_arrow_table()
+                continue
+            stored = self._db.sql(f"SELECT * {rows}", params=parameters).to_arrow_table()
+            for part in [stored] if not len(stored) else filter(len, with_values(self._db, stored)):
+                self._db.register("checked", part)
+                statement = f"{select} FROM checked AS {view} WHERE {' AND '.join(value_tests)}"
+                yield self._db.sql(statement, params=value_constants).to_arrow_table()
 
     def _pieces(self, view: str, row_set: RowSet, has_values: bool, shards: Sequence[ShardBounds]) -> Iterator[str]:
         """Yield conditions that divide the rows of their tablespace into pieces."""

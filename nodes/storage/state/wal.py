@@ -34,7 +34,8 @@ _HEADER_BYTES_MIN = 30
 _ENTRY = struct.Struct("<QQ")
 _FLUSH = b"d\x00d\xff\xff"
 _MASK = (1 << 64) - 1
-_WORD_FACTOR, _REST_FACTOR = 0xBF58476D1CE4E5B9, 0xC6A4A7935BD1E995
+CHECKSUM_SEED = 5381
+WORD_FACTOR, _REST_FACTOR = 0xBF58476D1CE4E5B9, 0xC6A4A7935BD1E995
 
 
 class DamagedWal(Exception):
@@ -89,7 +90,7 @@ def _checksum(payload: bytes) -> int:
     """DuckDB multiplies each word by a constant, and hashes the remaining bytes with MurmurHash64A."""
     whole = len(payload) // 8 * 8
     words = memoryview(payload)[:whole].cast("Q")
-    checksum = reduce(operator.xor, map(_WORD_FACTOR.__mul__, words), 5381)
+    checksum = reduce(operator.xor, map(WORD_FACTOR.__mul__, words), CHECKSUM_SEED)
     if rest := payload[whole:]:
         hash = (0xE17A1465 ^ len(rest) * _REST_FACTOR ^ int.from_bytes(rest, "little")) * _REST_FACTOR & _MASK
         hash = (hash ^ hash >> 47) * _REST_FACTOR & _MASK

@@ -7,7 +7,8 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Flush
-from bus_kv.core.machine import ReadFailed
+from bus_kv.core.machine import Damaged
+from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
 from nodes.node import NodeMachine
 from tests.simulation.simulator.amnesia import Forgetting
@@ -179,7 +180,7 @@ class Faults:
         """Let one disk or all of them hang, or be slow. Or fail a read."""
         if process.disk is not None and self._random.random() < 0.2:
             self._world.note(process.name, "cannot read its disk")
-            process.receive(process.life, ReadFailed("Input/output error"))
+            process.receive(process.life, Damaged(Damage("unreadable", "Input/output error")))
             self._unreadable.add((process.name, process.life))
             return
         fsync_ns = self._random.choice([SECOND_NS // 2, 2 * SECOND_NS, 60 * SECOND_NS]) // self._shape.haste

@@ -9,8 +9,9 @@ import pytest
 
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Trim, Truncation
 from bus_kv.protocol.amnesia import AMNESIA_FORMAT, AmnesiaByGroup
+from nodes.storage.damage import DiskError
 from nodes.storage.end_marker import MARKER_NAME, SLOT_BYTES, read_marker
-from nodes.storage.log import LOG_NAME, DiskError, NodeLog
+from nodes.storage.log import LOG_NAME, NodeLog
 from tests.support.damage import LOG_DAMAGE, flip, hide_replica
 from tests.support.log import Log
 

@@ -13,7 +13,8 @@ from bus_kv.core.machine import AppendCompleted
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
-from nodes.storage.log import LOG_NAME, DiskError, NodeLog
+from nodes.storage.damage import DiskError
+from nodes.storage.log import LOG_NAME, NodeLog
 from tests.support.command import DEADLINE_S
 from tests.support.log import Log
 

@@ -17,7 +17,7 @@ import pytest
 
 import nodes.storage.state.store
 from bus_kv.core.disk import Failed, Lookup, Watermark
-from nodes.storage.log import DiskError, DiskFull
+from nodes.storage.damage import DiskError, DiskFull
 from nodes.storage.state.file import Undo, explain, set_aside, undo_unfinished
 from tests.support.command import environment
 from tests.support.fork import FORK_SERVER

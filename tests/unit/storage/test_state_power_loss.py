@@ -12,7 +12,8 @@ from unittest.mock import patch
 import pytest
 
 from bus_kv.core.disk import SaveRecords
-from nodes.storage.log import DiskError, NodeLog
+from nodes.storage.damage import DiskError
+from nodes.storage.log import NodeLog
 from nodes.storage.state.file import STATE_NAME, StateFile
 from nodes.storage.state.wal import SECTOR_BYTES, DamagedWal, cut_torn_commit
 from tests.support.state import INCARNATION, Contents, State, Writer, open_state, puts

@@ -66,7 +66,7 @@ def test_chunks_are_compressed_and_filled_by_their_compressed_size(
     plain_chunks = 2 * sum(map(len, values)) // chunk_bytes  # the records and their history
     assert transfer(source, target, mark, chunk_bytes=chunk_bytes) < plain_chunks / 3
     assert target.contents("g1") == writer.on_disk
-    _, chunk, _ = source.ask(SnapshotRead("g1", (mark.epoch, mark.last), None, chunk_bytes))
+    _, chunk, _, _ = source.ask(SnapshotRead("g1", (mark.epoch, mark.last), None, chunk_bytes))
     assert chunk_bytes / 2 < len(chunk) <= chunk_bytes
 
 
@@ -102,7 +102,7 @@ def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> N
     with source.cursor() as db:
         db.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
     target.ask(Load("g1", "", b"", ranges=WHOLE))
-    table, chunk, _ = source.ask(SnapshotRead("g1", (3, 1), ("oplog", 0, 1, None), CHUNK_BYTES))
+    table, chunk, _, _ = source.ask(SnapshotRead("g1", (3, 1), ("oplog", 0, 1, None), CHUNK_BYTES))
     assert "another release" in target.failure(Load("g1", table, chunk)).reason
 
 
@@ -158,7 +158,7 @@ def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> N
     source.do(writer.next_flush())
     half = State(tmp_path / "half")
     half.do(Load("g1", "", b"", ranges=WHOLE))
-    table, chunk, _ = source.ask(SnapshotRead("g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES))
+    table, chunk, _, _ = source.ask(SnapshotRead("g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES))
     half.do(Load("g1", table, chunk))
     assert half.contents("g1").kv
     half.store.close()
@@ -174,7 +174,7 @@ def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(source: State,
     for _ in range(2):
         source.do(writer.next_flush())
     last = (3, writer.on_disk.mark.last)
-    _, chunk, _ = source.ask(SnapshotRead("g1", last, None, CHUNK_BYTES))
+    _, chunk, _, _ = source.ask(SnapshotRead("g1", last, None, CHUNK_BYTES))
     target.ask(Load("g1", "", b"", ranges=WHOLE))
     target.ask(Load("g1", "kv", chunk))
     damaged = [("kv", b"no rows"), ("kv", chunk[:-20])]

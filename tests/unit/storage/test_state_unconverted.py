@@ -6,7 +6,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from nodes.storage.log import DiskError
+from nodes.storage.damage import DiskError
 from nodes.storage.state.file import STATE_NAME
 from tests.support.state import State, Writer, puts, tokens
 
