@@ -1,13 +1,17 @@
-"""Damage to the log of a killed node, after which SQLite opens it without complaint."""
+"""Damage to the files of a node: to its log, after which SQLite opens it without complaint, and to its state."""
 
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+import duckdb
+
 from nodes.storage.log import LOG_NAME
+from tests.support.cluster import Cluster, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,3 +53,30 @@ LOG_DAMAGE: dict[str, Callable[[Path], object]] = {
     "no WAL": lambda directory: (directory / WAL).unlink(),
 }
 """Each makes the log in a data directory forget its end."""
+
+
+def flip_value(state: Path, value: bytes) -> None:
+    """Flip a bit in every copy of these bytes that the state file has. Only its records are not compressed."""
+    data = state.read_bytes()
+    places = [found.start() for found in re.finditer(re.escape(value), data)]
+    assert places, "the value is in no checkpoint"
+    with state.open("r+b") as file:
+        for at in places:
+            file.seek(at)
+            file.write(bytes([data[at] ^ 1]))
+
+
+def edit_state(state: Path, *statements: str) -> None:
+    """Change the state of a stopped node with DuckDB, so that all its blocks stay valid."""
+    with duckdb.connect(str(state)) as db:
+        for statement in statements:
+            db.execute(statement)
+
+
+async def until_reason(cluster: Cluster, text: str) -> None:
+    """Wait until a reason of `health` has this text."""
+
+    async def is_named() -> bool:
+        return any(text in reason for reason in (await cluster.until_ok("health"))["reasons"])
+
+    await until(is_named)

@@ -33,11 +33,12 @@ from bus_kv.core.disk import (
     Sql,
     Watermark,
 )
-from bus_kv.core.machine import Checkpointed, MaintenanceFailed, RowsWanted
+from bus_kv.core.machine import Checkpointed, Damaged, MaintenanceFailed, RowsWanted
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.format import FORMAT
+from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.logged import LoggedBatch, purges_in, seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_detached
 from bus_kv.protocol.sql import Scan
@@ -108,6 +109,7 @@ class State:
         self.events: queue.Queue[Any] = queue.Queue()
         self.checkpoints: queue.Queue[dict[str, int]] = queue.Queue()
         self.maintenance: queue.Queue[MaintenanceFailed] = queue.Queue()
+        self.damages: queue.Queue[Damage] = queue.Queue()
         self.failures: queue.Queue[Any] = queue.Queue()
         self._read: tuple[Scans, Any]
         self._scans: dict[int, Iterator[Any]] = {}
@@ -118,6 +120,8 @@ class State:
             self.checkpoints.put(event.lasts)
         elif isinstance(event, MaintenanceFailed):
             self.maintenance.put(event)
+        elif isinstance(event, Damaged):
+            self.damages.put(event.damage)
         else:
             self.events.put(event)
 

@@ -82,6 +82,10 @@ class Invalidated(DiskError):
     """DuckDB has invalidated the attachment. The file itself may be intact."""
 
 
+class Unexplained(DiskError):
+    """An error that shows no damage."""
+
+
 @dataclass(frozen=True, slots=True)
 class LayoutChange:
     """The layout after a transaction, and the watermarks it changed. A removed owner loses its watermark."""
@@ -606,9 +610,11 @@ def disk_errors(path: Path) -> Iterator[None]:
 def opening_errors(path: Path) -> Iterator[None]:
     """Like `disk_errors`, for the first reads of a file. Wrong bytes in the right blocks can cause any error."""
     try:
-        with disk_errors(path):
-            yield
-    except (Invalidated, cbor2.CBORDecodeError, LookupError, TypeError, ValueError) as error:
+        yield
+    except (duckdb.Error, OSError) as error:
+        problem = explain(path, error)
+        raise damaged(path, first_line(error)) if isinstance(problem, Invalidated | Unexplained) else problem from None
+    except (cbor2.CBORDecodeError, LookupError, TypeError, ValueError) as error:
         raise damaged(path, first_line(error)) from None
 
 
@@ -630,6 +636,8 @@ _NO_MEMORY = re.compile(
     "out of memory|(failed to|could not|cannot) (pin|allocate|offload)|allocation failure|bad_alloc", re.IGNORECASE
 )
 """A commit, a checkpoint and the replay of the WAL keep only the message of an OutOfMemoryException."""
+_MISFIT = (duckdb.IOException, duckdb.CatalogException, duckdb.ConstraintException)
+"""The errors of a file that has other contents than this program has written."""
 _FULL = ("No space left on device", "Disk quota exceeded", "File too large")
 
 
@@ -649,7 +657,9 @@ def explain(path: Path, error: Exception) -> DiskError:
         return DiskError(f"{path} cannot be used: {text}")
     if "Could not set lock" in text:
         return DiskError(f"{path} is in use by another process; stop it")
-    return damaged(path, text)
+    if is_corruption(error) or isinstance(error, _MISFIT) or "replaying WAL" in text:
+        return damaged(path, text)
+    return Unexplained(f"the state {path} failed ({text}); restart the node, and if it fails again, with --rebuild")
 
 
 def is_out_of_memory(error: Exception) -> bool:

@@ -1,6 +1,5 @@
 """A node's state file: damage, rebuilds, and a state that does not match the log."""
 
-import contextlib
 import random
 import shutil
 from collections.abc import AsyncIterator, Callable
@@ -11,10 +10,11 @@ import cbor2
 import duckdb
 import pytest
 import pytest_asyncio
-from nats.errors import NoRespondersError
 
-from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.disk import line_at_exit, refusal
+from nodes.storage.damage import NOTE_NAME
+from tests.support.cluster import Cluster, assert_failure, cluster_on
+from tests.support.damage import edit_state, flip_value, until_reason
+from tests.support.disk import refusal
 from tests.support.recorded import entries_in_log, oplog, sql
 from tests.support.replicas import until_flushed
 
@@ -23,7 +23,6 @@ LOG = "log.sqlite"
 KEYS = 400
 VALUES = {f"key-{i:03}": random.Random(i).randbytes(1000).hex() for i in range(KEYS)}
 KV = "SELECT key_text, md5(value), epoch, seq, expires_at FROM kv ORDER BY key"
-DUCKDB_BLOCK_BYTES = 256 << 10
 DUCKDB_HEADERS_BYTES = 3 * 4096
 
 
@@ -75,11 +74,9 @@ async def assert_values(cluster: Cluster) -> None:
 # ---- damage ----
 
 
-def _change(state: Path, *statements: str) -> object:
-    with duckdb.connect(str(state)) as db:
-        for statement in statements:
-            db.execute(statement)
-    return None
+def _replace_by_another(state: Path) -> None:
+    edit_state(state.with_suffix(".new"), "CREATE TABLE t (a INTEGER)")
+    state.with_suffix(".new").replace(state)
 
 
 def _scribble(path: Path, at: int, bytes_count: int = 1) -> None:
@@ -95,14 +92,9 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "empty": (lambda state: state.write_bytes(b""), "is damaged"),
     "half of it": (lambda state: state.write_bytes(state.read_bytes()[: state.stat().st_size // 2]), "is damaged"),
     "headers overwritten": (lambda state: _scribble(state, 0, DUCKDB_HEADERS_BYTES), "is damaged"),
-    "another database": (
-        lambda state: (
-            _change(state.with_suffix(".new"), "CREATE TABLE t (a INTEGER)") or state.with_suffix(".new").replace(state)
-        ),
-        "is damaged",
-    ),
+    "another database": (_replace_by_another, "is damaged"),
     "of another node": (
-        lambda state: _change(state, "UPDATE meta SET value = 'x' WHERE name = 'incarnation'"),
+        lambda state: edit_state(state, "UPDATE meta SET value = 'x' WHERE name = 'incarnation'"),
         "belongs to another log",
     ),
 }
@@ -133,34 +125,33 @@ async def single(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_a_damaged_value_is_never_served(single: Cluster) -> None:
+async def test_a_single_node_serves_what_is_not_damaged_until_it_is_rebuilt(single: Cluster) -> None:
     await single.stop("n1")
-    state = single.data("n1") / STATE
-    with duckdb.connect(str(state)) as db:
-        (block,) = db.execute(
-            "SELECT max(block_id) FROM pragma_storage_info('kv_1') WHERE column_name = 'value'"
-        ).fetchall()[0]
-    _scribble(state, DUCKDB_HEADERS_BYTES + block * DUCKDB_BLOCK_BYTES + 50_000)
+    flip_value(single.data("n1") / STATE, VALUES["key-000"].encode())
     single.start_node("n1")
-    await _read_until_the_end(single)
-    line = await line_at_exit(single)
-    assert f"{state} is damaged" in line
-    assert "--rebuild" in line
+    await single.until_ok("get", key="key-399")
+    assert_failure(await single.bus.ask("get", key="key-000"), "SHARD_UNAVAILABLE", 503, retry=True)
+    await until_reason(single, "group g1 would be left without a majority")
+    assert (await single.until_ok("get", key="key-398"))["value"] == VALUES["key-398"]
+    await single.stop("n1")
+    single.start_node("n1", "--rebuild")
+    await assert_values(single)
+    await single.until_health_is_ok()
 
 
-async def _read_until_the_end(cluster: Cluster) -> None:
-    """Read all keys until the node exits. Every value returned must be correct."""
-    ops = [{"op": "get", "key": key} for key in VALUES]
-
-    async def has_ended() -> bool:
-        for at in range(0, KEYS, 200):
-            with contextlib.suppress(NoRespondersError, TimeoutError):
-                reply = await cluster.bus.ask("batch", ops=ops[at : at + 200], timeout_s=1)
-                for result in reply.fields.get("results", ()):
-                    assert "code" in result or result["value"] == VALUES[result["key"]]
-        return not cluster.is_running("n1")
-
-    await until(has_ended)
+@pytest.mark.slow
+async def test_a_single_node_that_lacks_a_record_serves_nothing_until_an_operator_accepts_that(single: Cluster) -> None:
+    await single.stop("n1")
+    edit_state(single.data("n1") / STATE, "DELETE FROM kv_1 WHERE seq = (SELECT max(seq) FROM kv_1)")
+    for _ in range(2):
+        single.start_node("n1")
+        await until_reason(single, "serves no client until it is repaired")
+        assert_failure(await single.bus.ask("get", key="key-399"), "SHARD_UNAVAILABLE", 503, retry=True)
+        await single.stop("n1")
+    (single.data("n1") / NOTE_NAME).unlink()
+    single.start_node("n1")
+    assert (await single.until_ok("get", key="key-000"))["value"] == VALUES["key-000"]
+    await single.until_health_is_ok()
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import duckdb
 import pytest
 
 from bus_kv.core.disk import Answered, Drop, Flushed, HistoryOf, KeysIn, Lookup, Unread, Watermark
+from bus_kv.core.machine import FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
@@ -157,14 +158,16 @@ def test_dropping_a_group_keeps_the_others(tmp_path: Path) -> None:
     state.store.close()
 
 
-def test_an_invalid_flush_stops_the_node(tmp_path: Path, writer: Writer) -> None:
+def test_a_flush_that_meets_damage_waits_and_reports_it(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path)
     state.do(writer.flush(puts(keys(1))))
     with state.cursor() as cursor:
         cursor.execute("DROP TABLE state.requests")
     before = state.store.marks()
     state.store.submit(writer.flush(puts(keys(2), client="c", numbers=range(1))))
-    assert "--rebuild" in str(state.failures.get(timeout=ANSWER_WITHIN_S))
+    assert state.next_event() == FlushStalled("it is damaged")
+    assert "requests" in state.damages.get_nowait().reason
+    assert len(state.records(keys(1))) == 1
     assert state.store.marks() == before
     assert state.records(keys(2)) == []
     state.store.close()
@@ -328,8 +331,8 @@ def test_history_survives_a_change_of_the_hash_function(
 def test_the_views_show_data_and_operations(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(tokens(b"\xff", b"text"), b"v", client="c", numbers=[4, 9]), time_ms=1500))
     assert state.sql("FROM kv ORDER BY seq") == [
-        ["default", "s1", b"\xff", None, b"v", "v", 3, 1, None, "g1"],
-        ["default", "s1", b"text", "text", b"v", "v", 3, 2, None, "g1"],
+        ["default", "s1", b"\xff", None, b"v", "v", 3, 1, None, "g1", None],
+        ["default", "s1", b"text", "text", b"v", "v", 3, 2, None, "g1", None],
     ]
     client = b.shown_client("c")
     assert state.sql("FROM oplog ORDER BY seq DESC LIMIT 1") == [
@@ -350,6 +353,7 @@ def test_the_views_show_data_and_operations(state: State, writer: Writer) -> Non
             None,
             "created",
             "g1",
+            None,
         ]
     ]
 

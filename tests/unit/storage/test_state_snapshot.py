@@ -100,7 +100,7 @@ def test_a_chunk_may_end_between_rows_with_the_same_seq(
 def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> None:
     source.do(Writer().flush(puts([b"k"])))
     with source.cursor() as db:
-        db.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
+        db.execute("ALTER TABLE state.oplog DROP COLUMN is_txn")
     target.ask(Load("g1", "", b"", ranges=WHOLE))
     table, chunk, _, _ = source.ask(SnapshotRead("g1", (3, 1), ("oplog", 0, 1, None), CHUNK_BYTES))
     assert "another release" in target.failure(Load("g1", table, chunk)).reason
