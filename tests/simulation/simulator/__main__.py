@@ -36,10 +36,12 @@ def main() -> int:
     parser.add_argument("--refresh", action="store_true", help="add a client that refreshes TTLs")
     parser.add_argument("--regions", action="store_true", help="spread the cluster over three distant regions")
     parser.add_argument("--amnesia", action="store_true", help="stall disks, and let logs forget their ends")
+    parser.add_argument("--scrub", action="store_true", help="scrub all the time; any finding is a false alarm")
+    parser.add_argument("--damage", action="store_true", help="scrub, and damage the files of nodes")
     arguments = parser.parse_args()
     modes = {"has_disaster": arguments.disaster, "has_watchers": arguments.watch, "has_cuts": arguments.cuts}
     modes |= {"has_locks": arguments.locks, "has_refreshes": arguments.refresh, "has_regions": arguments.regions}
-    modes |= {"has_amnesia": arguments.amnesia}
+    modes |= {"has_amnesia": arguments.amnesia, "has_scrubs": arguments.scrub, "has_damage": arguments.damage}
     if arguments.seed is not None:
         print(run(arguments.seed, True, **modes))
         return 0
@@ -70,6 +72,7 @@ def run_many(seeds: range, **modes: bool) -> int:
         f"{sum(r.recovered for r in done)} forced recoveries, "
         f"{sum(r.told for r in done)} watched changes, {sum(r.cuts for r in done)} cuts, "
         f"{sum(r.guarded for r in done)} commits under a lock, "
+        f"{sum(r.comparisons for r in done)} comparisons, {sum(r.resets for r in done)} repairs, "
         f"{time.monotonic() - started:.1f} s: {len(failures)} failed"
     )
     return 1 if failures else 0

@@ -347,6 +347,8 @@ class Cluster:
             return False  # The store has lost changes, and a restore will bring them back.
         if any(n.state in (NodeState.DRAINING, NodeState.DRAINED) for n in map.nodes.values()):
             return False  # The operator will undrain it.
+        if (map.scrub and map.scrub.is_running) or any(repair.is_open for repair in map.repairs.values()):
+            return False
         is_whole = all(self._is_at_rest(group) for group in map.groups.values())
         return is_whole and all(self._is_balanced(m) for m in machines)
 
@@ -500,6 +502,7 @@ class Cluster:
 def _restore(machine: NodeMachine, disk: Disk) -> None:
     """Load a node's disk into its machine, as the real process does at start."""
     disk.check_end()
+    disk.state.check_counts()
     machine.amnesia_guard.groups.update(disk.amnesia)
     if disk.map is not None:
         machine.restore_map(disk.map)
@@ -514,6 +517,8 @@ def _restore(machine: NodeMachine, disk: Disk) -> None:
                 replica.log.replay(entry)
         if disk.discarded.get(row.group):
             replica.log.discarded.schedule_report()
+    if disk.damage:
+        machine.damage_guard.report(disk.damage)
 
 
 def _is_counting(replica: Replica) -> bool:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.disk import Append, EntryRow, LogRead, ReplicaRow
+    from bus_kv.protocol.integrity import Damage
     from tests.simulation.simulator.world import World
 
 FSYNC_NS = (150 * MICROSECOND_NS, 900 * MICROSECOND_NS)
@@ -80,6 +81,18 @@ class Disk:
         """Whether the disk was replaced by an older image, and has not recorded that yet."""
         self.has_forgotten = False
         """Whether the disk has ever forgotten anything."""
+        self.is_harmed = False
+        """Whether a fault has damaged the files, or they may be a copy of such files."""
+        self.damage: Damage | None = None
+        """The note that survives a restart."""
+        self.old_files: list[str] = []
+        """The incarnations that repairs have moved aside."""
+
+    def note_damage(self, damage: Damage) -> None:
+        if not self.is_harmed:
+            raise Violation(f"D4: {self._name} raises a false alarm: {damage.reason}")
+        if self.damage is None or self.damage.kind == "unreadable":
+            self.damage = damage
 
     def _as_marker(self) -> EndMarker:
         lasts = {group: (rows[-1].epoch, rows[-1].last) for group, rows in self.entries.items() if rows}

@@ -7,8 +7,6 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Flush
-from bus_kv.core.machine import Damaged
-from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
 from nodes.node import NodeMachine
 from tests.simulation.simulator.amnesia import Forgetting
@@ -45,8 +43,6 @@ class Faults:
         """Incarnations of disks that are gone."""
         self.needs_recovery = False
         """Whether a group that was being refilled has lost a disk that it cannot do without."""
-        self._unreadable: set[tuple[str, int]] = set()
-        """The nodes with an I/O error, and their lives. Only a restart ends it."""
         self._away: list[Process] = []
         """Nodes that stay down until `bring_back`."""
 
@@ -177,12 +173,7 @@ class Faults:
             process.disk.full_until_ns = self._world.now_ns + self._duration_ns(3)
 
     def _stall(self, process: Process) -> None:
-        """Let one disk or all of them hang, or be slow. Or fail a read."""
-        if process.disk is not None and self._random.random() < 0.2:
-            self._world.note(process.name, "cannot read its disk")
-            process.receive(process.life, Damaged(Damage("unreadable", "Input/output error")))
-            self._unreadable.add((process.name, process.life))
-            return
+        """Let one disk or all of them hang, or be slow."""
         fsync_ns = self._random.choice([SECOND_NS // 2, 2 * SECOND_NS, 60 * SECOND_NS]) // self._shape.haste
         for node in self._cluster.nodes if self._random.random() < 0.2 else [process]:
             if node.disk is not None:
@@ -299,6 +290,7 @@ class Faults:
         map = self._cluster.map()
         id = self._random.choice([*map.groups, *map.shards] or ["s1"])
         factor = self._random.choice([1, 2, 3, 3, 5])
+        factor = self._shape.knobs.replication_factor if self._shape.has_damage else factor
         keyspace = self._random.choice(self._shape.keyspaces)
         orders: list[tuple[str, dict[str, Any]]] = [
             ("failover", {"shard": id}),
@@ -373,8 +365,6 @@ class Faults:
             if process.disk is not None:
                 process.disk.full_until_ns = process.disk.slow_until_ns = 0
                 process.disk.state.query_ns = HEALED_QUERY_NS
-            if process.alive and (process.name, process.life) in self._unreadable:
-                process.crash()
             process.resume()
             self.restart(process)
         if self._store.has_forgotten:

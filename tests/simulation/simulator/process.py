@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import (
     ChangesRead,
+    CheckFiles,
     ClientsOf,
+    DeleteOldFiles,
     DiscardedRead,
     Drop,
     Flush,
@@ -17,6 +19,7 @@ from bus_kv.core.disk import (
     Load,
     LogRead,
     Lookup,
+    NoteDamage,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
@@ -293,6 +296,15 @@ class Process:
             case LogRead() | DiscardedRead() | Trim():
                 assert self.disk is not None
                 self.disk.do(effect)
+            case CheckFiles():
+                assert self.disk is not None
+                self.disk.state.check(effect)
+            case NoteDamage(damage):
+                assert self.disk is not None
+                self.disk.note_damage(damage)
+            case DeleteOldFiles(incarnation):
+                assert self.disk is not None
+                self.disk.old_files = [old for old in self.disk.old_files if old != incarnation]
             case Warn(message):
                 if "message was dropped" in message:
                     raise Violation(f"{self.name} does not understand the others: {message}")

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from coordinator import view as cluster_view
 from coordinator.admin import upgrade
 from coordinator.admin import verbs as admin
-from coordinator.groups import log_ends
+from coordinator.groups import log_ends, scrub
 from nodes.groups import handoff as handoffs
 from nodes.replication import follower, lease
 from nodes.replication.local_log import Status
@@ -21,6 +21,7 @@ from tests.simulation.simulator import checkers
 from tests.simulation.simulator.amnesia import for_amnesia
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.cuts import Cuts, without_rest
+from tests.simulation.simulator.damage import Damages, Scrubs, for_damage, for_scrubs
 from tests.simulation.simulator.deletions import Deletions, without_giving_up
 from tests.simulation.simulator.describe import describe_map
 from tests.simulation.simulator.disaster import Disaster, for_disaster, without_waiting
@@ -52,6 +53,7 @@ WAITS = (
     (follower, "BLOCKED_NS_MAX"),
     (upgrade, "LISTEN_NS"),
     (log_ends, "PAUSE_NS"),
+    (scrub, "ROUND_TIMEOUT_NS"),
 )
 """Constants that shrink with the `haste` of a run, like the knobs."""
 
@@ -83,6 +85,10 @@ class Result:
     cuts: int
     guarded: int
     """Transactions that committed under a lock."""
+    comparisons: int
+    """Comparisons of a group's members that came to a result."""
+    resets: int
+    """Nodes that gave up their files for a repair."""
 
 
 def run(
@@ -95,6 +101,8 @@ def run(
     has_refreshes: bool = False,
     has_regions: bool = False,
     has_amnesia: bool = False,
+    has_scrubs: bool = False,
+    has_damage: bool = False,
 ) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
@@ -103,6 +111,8 @@ def run(
     shape = for_disaster(shape, world) if has_disaster else shape
     shape = for_watchers(shape, world) if has_watchers else shape
     shape = for_locks(shape, world) if has_locks else shape
+    shape = for_scrubs(shape, world) if has_scrubs or has_damage else shape
+    shape = for_damage(shape, world) if has_damage else shape
     try:
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
@@ -115,6 +125,7 @@ def run(
         reason = str(error) if isinstance(error, Violation) else repr(error)
         modes = {"--disaster": has_disaster, "--watch": has_watchers, "--cuts": has_cuts, "--locks": has_locks}
         modes |= {"--refresh": has_refreshes, "--regions": has_regions, "--amnesia": has_amnesia}
+        modes |= {"--scrub": has_scrubs, "--damage": has_damage}
         flags = " ".join(flag for flag, is_set in modes.items() if is_set)
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
@@ -153,6 +164,9 @@ def _run(
     refreshes = Refreshes(cluster, history, has_refreshes)
     cuts = Cuts(cluster, has_cuts, refreshes)
     lock_users = LockUsers(cluster, has_locks)
+    scrubs, damages = Scrubs(cluster), Damages(cluster, faults)
+    scrubs.begin()
+    damages.begin()
     world.run_until(world.now_ns + shape.safety_ns)
     if regions:
         regions.heal()
@@ -168,11 +182,12 @@ def _run(
         disaster.recover_minority()
     spare.has_ended = deletions.has_ended = True
     world.run_until(world.now_ns + (SECOND_NS if has_cuts else CALM_NS // shape.haste))
-    cuts.stopped = refreshes.stopped = cluster.repeats.stopped = True
+    cuts.stopped = refreshes.stopped = scrubs.stopped = cluster.repeats.stopped = True
     for client in clients:
         client.stopped = True
     upgrading.complete(world.now_ns + LIVENESS_NS)
     lock_users.drain(world.now_ns + LIVENESS_NS)
+    scrubs.complete(world.now_ns + LIVENESS_NS)
     if regions:
         regions.settle()
         _rest(cluster, clients)
@@ -216,6 +231,8 @@ def _run(
         sum(len(watcher.told) for watcher in watchers.all),
         len(cuts.taken),
         guarded,
+        scrubs.comparisons,
+        len(damages.resets),
     )
 
 

@@ -124,6 +124,9 @@ class Shape:
     has_purges: bool = False
     has_amnesia: bool = False
     """Whether members forget the ends of their logs again and again, besides the faults of `kinds`."""
+    has_scrubs: bool = False
+    has_damage: bool = False
+    """Whether files are damaged again and again. A repair needs a majority without the node, so the factor stays."""
 
     @property
     def keyspaces(self) -> list[str]:

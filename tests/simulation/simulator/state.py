@@ -1,19 +1,25 @@
-"""The simulated state on disk. A flush is atomic, and a query sees some moment before its reply."""
+"""The simulated state on disk. A flush is atomic, and a query sees some moment before its reply.
+
+A damaged row keeps its contents here, and every read of it fails, as it would for a wrong checksum (D1).
+"""
 
 from __future__ import annotations
 
 import pickle
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
 from bus_kv.core.disk import (
     HEAD,
     NEVER_MS,
     Answered,
     ChangesRead,
+    CheckFiles,
     ClientsOf,
     Drop,
     Failed,
+    FilesChecked,
     Flush,
     Flushed,
     HistoryOf,
@@ -32,10 +38,12 @@ from bus_kv.core.disk import (
     Unread,
     Watermark,
 )
-from bus_kv.core.machine import Checkpointed, FlushStalled
+from bus_kv.core.machine import Checkpointed, Damaged, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
+from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.logged import logged_refreshes, seqs_taken
+from bus_kv.protocol.messages.scrub import BUCKET_BITS
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_detached, key_in, keyspace_in
 from nodes.kv.dedup import FirstResult, Run, run_of
@@ -47,6 +55,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import ChangeRow, ClientRow, Record, RecordRow, VersionRow
     from bus_kv.protocol.logged import LoggedBatch
+    from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
     from tests.simulation.simulator.disk import Disk
     from tests.simulation.simulator.world import World
 
@@ -55,6 +64,8 @@ URGENT_NS = (300 * MICROSECOND_NS, 10 * MILLISECOND_NS)
 QUERY_NS = (50 * MICROSECOND_NS, 6 * MILLISECOND_NS)
 HEALED_QUERY_NS = (50 * MICROSECOND_NS, MILLISECOND_NS)
 """Duration of a query after healing. Two fit into the shortest attempt of a request."""
+CHECK_STEPS = 3
+UNREADABLE = Damage("unreadable", "a row has a wrong checksum")
 
 
 def stored_runs(logged: LoggedBatch) -> list[tuple[str, Run]]:
@@ -85,6 +96,10 @@ class Group:
         """(epoch, seq) -> key of every operation that the log says was rolled back."""
         self.requests: list[tuple[str, Run]] = []
         self.clients: dict[str, int] = {}
+        self.bad_values: set[tuple[int, int]] = set()
+        self.bad_heads: set[tuple[int, int]] = set()
+        self.bad_history: set[tuple[int, int]] = set()
+        """The versions whose value, whole record or row in the oplog cannot be read."""
         self._loading = ALL_TOKENS
         self._walk: tuple[int, Ranges, dict[bytes, Record]] = (1, Ranges(), {})
 
@@ -104,7 +119,35 @@ class Group:
         if flush.recount:
             keys, size = self._sizes(ALL_TOKENS)
             self.mark = replace(self.mark, keys=keys, data_bytes=size)
-        return Flushed(self.mark, given, clients)
+        return Flushed(self.mark, given, clients, self._sums(flush.compared) if flush.compared else None)
+
+    def _sums(self, wanted: SumsWanted) -> list[BucketSum]:
+        """Sum the stored checksums, which damage to a row leaves as they are."""
+        shift, sums = 31 - BUCKET_BITS * (wanted.depth + 1), dict[int, "BucketSum"]()
+        for key, (_, (value, *rest)) in self.rows.items():
+            head = crc32(repr((key, len(value), rest)).encode()) >> 1
+            if (bucket := head >> shift) >> BUCKET_BITS in wanted.parents:
+                _, count, digest, _ = sums.get(bucket, (bucket, 0, 0, None))
+                token = key if wanted.depth and not count else None
+                sums[bucket] = bucket, count + 1, digest ^ head << 31 ^ crc32(value), token
+        return [*sums.values()]
+
+    @property
+    def is_miscounted(self) -> bool:
+        return self.mark.last >= max(self.mark.whole_seq, 1) and len(self.rows) != self.mark.keys
+
+    def wrong_keys(self) -> list[bytes]:
+        """Return the keys that have a row which cannot be read."""
+        wrong = self._keys_of(self.bad_values | self.bad_heads, self.rows)
+        return wrong + [row[3] for row in self.oplog if row[:2] in self.bad_history]
+
+    def _keys_of(self, versions: set[tuple[int, int]], keys: Iterable[bytes]) -> list[bytes]:
+        return [key for key in keys if key in self.rows and self.rows[key][1][1:3] in versions] if versions else []
+
+    def created_twice(self, flush: Flush) -> set[bytes]:
+        """Return the keys that the flush creates, although they exist."""
+        changes = [pair for logged in flush.batches for pair in zip(logged.batch.keys, logged.outcomes, strict=True)]
+        return (self.rows.keys() & flush.records) - {key for key, o in changes if o in (b.REPLACED, b.DELETED)}
 
     def _import(self, logged: Import) -> None:
         for seq, row in enumerate(decode_chunk(logged.chunk).to_pylist(), logged.first):
@@ -135,6 +178,9 @@ class Group:
 
     def _add(self, other: Group) -> None:
         self._add_rows(other.rows.items())
+        self.bad_values |= other.bad_values
+        self.bad_heads |= other.bad_heads
+        self.bad_history |= other.bad_history
         self.oplog += other.oplog
         self.rolled_back |= other.rolled_back
         self._add_requests(other.requests)
@@ -168,8 +214,7 @@ class Group:
         return len(keys), sum(len(key) - PREFIX_BYTES + len(self.rows[key][1][0]) for key in keys)
 
     def _write(self, flush: Flush) -> None:
-        changes = [pair for logged in flush.batches for pair in zip(logged.batch.keys, logged.outcomes, strict=True)]
-        if twice := (self.rows.keys() & flush.records) - {key for key, o in changes if o in (b.REPLACED, b.DELETED)}:
+        if twice := self.created_twice(flush):
             raise Violation(f"F1: group {flush.group} creates {twice}, which the disk has")
         for key, record in flush.records.items():
             if record is None:
@@ -203,6 +248,8 @@ class Group:
                     seq += 1
 
     def answer(self, query: PointQuery) -> Answered:
+        if self.meets_damage(query) and not isinstance(query, SnapshotRead):
+            return query.answer(Failed(UNREADABLE.reason, is_damage=True))
         match query:
             case Lookup():
                 return query.answer(self._lookup(query))
@@ -223,6 +270,23 @@ class Group:
             case HistoryOf():
                 return query.answer(self._history(query))
         raise NotImplementedError(query)
+
+    def meets_damage(self, query: PointQuery) -> bool:
+        if not (self.bad_values or self.bad_heads or self.bad_history):
+            return False
+        match query:
+            case Lookup():
+                bad = self.bad_heads
+                return bool(self._keys_of(bad, query.heads) or self._keys_of(bad | self.bad_values, query.whole))
+            case KeysIn():
+                return bool(self._keys_of(self.bad_heads, filter(query.ranges.has, self.rows)))
+            case ChangesRead():
+                return any(row[:2] in self.bad_history for row in self._changes(query)[1])
+            case HistoryOf():
+                return any(row[:2] in self.bad_history for row in self._history(query))
+            case SnapshotRead():
+                return self._chunk(query).is_unreadable
+        return False
 
     def _history(self, query: HistoryOf) -> list[VersionRow]:
         rows: list[VersionRow] = [
@@ -275,35 +339,50 @@ class Group:
 
     def _lookup(self, query: Lookup) -> list[RecordRow]:
         heads = [(key, *self.rows[key][1]) for key in query.heads if key in self.rows]
-        whole = [(key, *self.rows[key][1]) for key in query.whole if key in self.rows]
+        whole = [(key, *self.rows[key][1][:3], None, None) for key in query.whole if key in self.rows]
         return [*[(row[0], Unread(len(row[1])), *row[2:]) for row in heads], *whole]
 
     def _chunk(self, query: SnapshotRead) -> StateChunk:
         """Return a chunk of two keys, or finally the remaining tables. Writes after `last` are omitted."""
-        after, last = query.cursor[3][0] if query.cursor and query.cursor[3] else b"", query.last
+        cursor, last = query.cursor or ("kv", 0, 1, None), query.last
+        if cursor[0] != "kv":  # a table about retention, of which there is none here
+            return StateChunk(cursor[0], b"", None)
+        after = cursor[3][0] if cursor[3] else b""
         assert isinstance(after, bytes)
         page = [key for key in sorted(self.rows) if key > after][:2]
+        if bad := self._keys_of({v for v in self.bad_values | self.bad_heads if v <= last}, page):
+            page = page[: page.index(bad[0])]
         if page:
             rows = [(key, self.rows[key]) for key in page if self.rows[key][1][1:3] <= last]
-            return StateChunk("rows", pickle.dumps(rows), ("kv", 0, 1, [page[-1]]))
+            return StateChunk("kv", pickle.dumps(rows), ("kv", 0, 1, [page[-1]]))
         oplog = [row for row in self.oplog if row[:2] <= last]
+        if bad or any(row[:2] in self.bad_history for row in oplog):
+            return StateChunk("kv" if bad else "rest", b"", cursor, is_unreadable=True)
         requests = [(c, run) for c, run in self.requests if (run.epoch, run.first) <= last]
         return StateChunk("rest", pickle.dumps((oplog, requests, self.rolled_back)), None)
 
     def load(self, load: Load) -> None:
         if load.mark is not None:
             self.mark = load.mark
-        elif load.table == "rows":
+        elif load.table and not load.chunk:
+            return
+        elif load.table == "kv":
             for chunk in (load.chunk, *load.later):
-                self._add_rows(pickle.loads(chunk))
+                self._load_rows(pickle.loads(chunk), load.is_merged)
             if not self._loading.has_all([*self.rows]):
                 raise Violation(f"a snapshot of {load.group} has keys outside its ranges")
+        elif load.is_merged:  # the chunk that follows the last record
+            return
         elif load.table == "rest":
             self.oplog, requests, self.rolled_back = pickle.loads(load.chunk)
             self._add_requests(requests)
         else:
             self.clear()
             self._loading = load.ranges
+
+    def _load_rows(self, rows: list[tuple[bytes, tuple[int, Record]]], is_merged: bool) -> None:
+        known = self.rows if is_merged else {}
+        self._add_rows([(key, row) for key, row in rows if key not in known or known[key][1][1:3] < row[1][1:3]])
 
     def clear(self) -> None:
         self.__init__()  # type: ignore[misc]
@@ -321,6 +400,8 @@ class State:
         self._is_written = False
         """Whether the oldest flush is durable and only its completion is not reported yet."""
         self._checkpoint = pickle.dumps(self.groups)
+        self._checked = 0
+        """Steps that the check of the files has taken."""
 
     def open(self, notify: Callable[[Any], None]) -> None:
         self._notify = notify
@@ -354,12 +435,46 @@ class State:
             if is_detached(name) and name not in self.detached_ranges:
                 reply = effect.answer(Failed("no such detached range"))
             else:
+                if self.group(name).meets_damage(effect):
+                    self._notify(Damaged(UNREADABLE))
                 reply = self.group(name).answer(effect)
                 if self._random.random() < 0.002:
                     reply = effect.answer(Failed("unreadable just now"))
             self._world.after(tell_ns - look_ns, lambda: self._tell(life, reply))
 
         self._world.after(look_ns, look)
+
+    def check(self, check: CheckFiles) -> None:
+        """Take a step of the check of the files. The last one finds what there is to find."""
+        life, took_ns = self._life, self._random.randint(*HEALED_QUERY_NS)
+        self._checked = steps = 1 if check.is_first else min(self._checked + 1, CHECK_STEPS)
+
+        def look() -> None:
+            groups = self.groups.values() if life == self._life and steps == CHECK_STEPS else ()
+            if wrong := [key for group in groups for key in group.wrong_keys()]:
+                self._notify(Damaged(UNREADABLE))
+            if groups and (damage := self._miscount()):
+                self._notify(Damaged(damage))
+            self._tell(life, check.answer(FilesChecked(steps / CHECK_STEPS, wrong, took_ns)))
+
+        self._world.after(took_ns, look)
+
+    def check_counts(self) -> None:
+        """Note a wrong number of keys at a start, and accept it, as `StateStore.check_counts` does."""
+        if damage := self._miscount():
+            self._disk.note_damage(damage)
+            for group in self.groups.values():
+                group.mark = replace(group.mark, keys=len(group.rows)) if group.is_miscounted else group.mark
+            self.put_back(None)
+
+    def _miscount(self) -> Damage | None:
+        names = [name for name, group in self.groups.items() if group.is_miscounted]
+        return Damage("differs", f"it has another number of keys of {names[0]}") if names else None
+
+    def _is_stuck(self, effect: StateWrite) -> bool:
+        """Return whether a flush fails, because a deleted row has returned."""
+        is_harmed = self._disk.is_harmed
+        return is_harmed and isinstance(effect, Flush) and bool(self.group(effect.group).created_twice(effect))
 
     def _tell(self, life: int, reply: Answered) -> None:
         if life == self._life:
@@ -380,6 +495,10 @@ class State:
             self._world.after(200 * MILLISECOND_NS, lambda: self._commit(life))
             return
         effect = self._flushes[0]
+        if self._is_stuck(effect):
+            self._notify(Damaged(Damage("differs", "a key that the log creates exists")))
+            self._notify(FlushStalled("it is damaged"))
+            return
         is_chunk = isinstance(effect, Load) and bool(effect.table)
         reply = effect.answer(Failed("refused")) if is_chunk and self._random.random() < 0.02 else self._write(effect)
         self._is_written = True
@@ -402,7 +521,8 @@ class State:
         """Keep or drop the flush in flight. Flushes after the last checkpoint may have to be replayed from the log."""
         self._life += 1
         has_room = self._world.now_ns >= self._disk.full_until_ns
-        if self._flushes and has_room and not self._is_written and self._random.random() < 0.5:
+        can_write = self._flushes and has_room and not self._is_written and not self._is_stuck(self._flushes[0])
+        if can_write and self._random.random() < 0.5:
             self._write(self._flushes[0])
         self._flushes, self._is_written = [], False
         checkpoint: dict[str, Group] = pickle.loads(self._checkpoint)
