@@ -105,8 +105,9 @@ class ReadState(NamedTuple):
 class Entry(Generic[Value]):
     """The result of a read. For an absent key it is false, like `found`, and `value` and `version` are None.
 
-    `expires_at` is in milliseconds since the Unix epoch, or None without a TTL. `read` is set only at ONE; the other
-    levels are never stale.
+    `expires_at` is in milliseconds since the Unix epoch, or None without a TTL. `time_ms` is the time of the write, as
+    in the history. It is None for a value that was written before the upgrade from 0.3.0. `read` is set only at ONE;
+    the other levels are never stale.
     """
 
     key: bytes
@@ -114,6 +115,7 @@ class Entry(Generic[Value]):
     version: Version | None
     expires_at: int | None = None
     read: ReadState | None = None
+    time_ms: int | None = None
 
     @property
     def found(self) -> bool:
@@ -131,7 +133,7 @@ class Entry(Generic[Value]):
         read = None
         if "read" in fields:
             read = ReadState(fields["read"]["epoch"], fields["read"]["seq"], fields["read"]["age_ms"])
-        return Entry(fields["key"], fields.get("value"), version, fields.get("expires_at"), read)
+        return Entry(fields["key"], fields.get("value"), version, fields.get("expires_at"), read, fields.get("time"))
 
     @property
     def text(self) -> str | None:

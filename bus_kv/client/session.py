@@ -244,11 +244,9 @@ class Session(Router[H]):
                 for *fields, value in zip(*columns, reply.values, strict=False)
             ]
         values = reply.values or [None] * len(batch)
-        if not reply.expires_at and reply.read is None:
-            return [*map(Entry, batch.keys, values, versions)]
-        expires_at = map(reply.expires_at.get, range(len(batch)))
+        expires_at = map(reply.expires_at.get, range(len(batch))) if reply.expires_at else repeat(None)
         read = None if reply.read is None else ReadState(*reply.read)
-        return [*map(Entry, batch.keys, values, versions, expires_at, repeat(read))]
+        return [*map(Entry, batch.keys, values, versions, expires_at, repeat(read), reply.times_ms())]
 
     def _on_outcome(self, pending: PendingBatch[H], failure: BusKVError | None) -> None:
         if pending.is_one_request:  # accounted for by its call

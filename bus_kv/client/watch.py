@@ -45,7 +45,7 @@ class Change(Generic[Value]):
 
     `op` is "put", "delete" or "expire". `incr` and `touch` appear as puts of the resulting value. `value` is None
     if the key was removed, and with `keys_only`. `time_ms` and `expires_at` are in milliseconds since the Unix
-    epoch. An initial value has no `time_ms`.
+    epoch. An initial value that was written before the upgrade from 0.3.0 has no `time_ms`.
     """
 
     op: str
@@ -59,6 +59,8 @@ class Change(Generic[Value]):
     _reply: _Reply = field(repr=False)
     purged: bool = False
     """Whether the delete is a purge: whoever keeps past values of the key should drop them too."""
+    is_initial: bool = False
+    """Whether this is a value that existed when the watch began."""
 
     @property
     def text(self) -> str | None:
@@ -117,7 +119,7 @@ class Watch(Generic[Value]):
     @property
     def is_current(self) -> bool:
         """Whether all initial values have been delivered. It is true with the last, or after `await` if none exists."""
-        return self._has_values and not any(change.time_ms is None for change in self._received)
+        return self._has_values and not any(change.is_initial for change in self._received)
 
     def __await__(self) -> Generator[Any, Any, Self]:
         """Begin the watch now. It then delivers every write that is sent afterwards."""
@@ -163,7 +165,18 @@ class Watch(Generic[Value]):
         answer = shaped(await self._send(fields), ChangesReply)
         reply = _Reply(self._cursor or answer.start or self._since or answer.cursor, answer.cursor)
         changes: list[Change[Any]] = [
-            Change(c.op, c.key, c.value, c.version, c.time, c.expires_at, c.details, reply, c.purged)
+            Change(
+                c.op,
+                c.key,
+                c.value,
+                c.version,
+                c.time or c.written_at,
+                c.expires_at,
+                c.details,
+                reply,
+                c.purged,
+                not c.time,
+            )
             for c in answer.changes
         ]
         if self._convert is not None:

@@ -634,6 +634,19 @@ class BatchReply(Struct):
     failures: dict[int, ErrorBody] = {}
     read: tuple[int, int, int] | None = None
     """(epoch, seq, age_ms) of the state that a ONE read was answered from."""
+    times: bytes = b""
+    """The write times that gets have found, from `packed_times`. The column may end early: the rest have none."""
+
+    def time_ms(self, i: int) -> int | None:
+        return int.from_bytes(self.times[TIME_BYTES * i : TIME_BYTES * (i + 1)], "little") or None
+
+    def times_ms(self, absent: Any = None) -> list[Any]:
+        """Return the write time of each operation's record, or `absent`."""
+        count = len(self.times) // TIME_BYTES
+        times_ms = [*struct.unpack(f"<{count}q", self.times)]
+        if not all(times_ms):
+            times_ms = [*map({0: absent}.get, times_ms, times_ms)]
+        return times_ms + [absent] * (len(self.outcomes) - count)
 
     def version(self, i: int) -> Version | None:
         seq = self.seqs + i if isinstance(self.seqs, int) else self.seqs[i]
@@ -648,6 +661,7 @@ class BatchReply(Struct):
         self.values = self.values and self.values[:count]
         self.expires_at = {i: at for i, at in self.expires_at.items() if i < count}
         self.failures = {i: failure for i, failure in self.failures.items() if i < count}
+        self.times = self.times[: TIME_BYTES * count]
 
     def versions(self) -> list[Version | None]:
         count = len(self.outcomes)
@@ -665,7 +679,18 @@ class BatchReply(Struct):
             wire["expires_at"] = [*self.expires_at.items()]
         if self.failures:
             wire["failures"] = [*self.failures.items()]
+        if self.times:
+            wire["times"] = self.times
         return wire
+
+
+_ZERO_FOR_NONE: dict[int | None, int | None] = {None: 0}
+
+
+def packed_times(times_ms: Sequence[int | None]) -> bytes:
+    """Return the column `times` of a reply, with 0 for None. A list of numbers costs twice as much on the wire."""
+    numbers = times_ms if all(times_ms) else [*map(_ZERO_FOR_NONE.get, times_ms, times_ms)]
+    return struct.pack(f"<{len(numbers)}q", *numbers) if any(numbers) else b""
 
 
 class WireReply(TypedDict):
@@ -678,6 +703,7 @@ class WireReply(TypedDict):
     expires_at: NotRequired[list[tuple[Count, Count]]]
     failures: NotRequired[list[tuple[Count, ErrorBody]]]
     read: NotRequired[tuple[Count, Count, Difference]]
+    times: NotRequired[bytes]
 
 
 def decode_batch_reply(fields: object, count: int) -> BatchReply:
@@ -686,6 +712,9 @@ def decode_batch_reply(fields: object, count: int) -> BatchReply:
     reply = BatchReply(wire["outcomes"], wire["epochs"], wire["seqs"], wire.get("values"), read=wire.get("read"))
     reply.expires_at.update(wire.get("expires_at", ()))
     reply.failures.update(wire.get("failures", ()))
+    reply.times = wire.get("times", b"")
+    if len(reply.times) % TIME_BYTES or len(reply.times) > TIME_BYTES * count:
+        raise MalformedRequest("the times do not match the results")
     for column in (reply.outcomes, reply.epochs, reply.seqs, reply.values):
         if isinstance(column, bytes | list) and len(column) != count:
             raise MalformedRequest("the reply has the wrong number of results")
@@ -714,8 +743,10 @@ CLIENT_BYTES = 4 * knobs.CLIENT_CHARS_MAX + 3
 TRACE_BYTES = 72
 """Size of one trace in a batch. The envelope has space for one."""
 READ_BYTES = 48
-"""Overhead of a get's result: outcome, version and expiry time."""
-UNANSWERED_BYTES = 4
+"""Overhead of a get's result: outcome, version, expiry time and write time."""
+TIME_BYTES = 8
+"""Size of a write time in a reply."""
+UNANSWERED_BYTES = 4 + TIME_BYTES
 """Size of an UNANSWERED get in a reply."""
 DECISION_BYTES = 5
 """Size of an operation's outcome and digest in an entry."""

@@ -36,6 +36,8 @@ class OperationResult(TypedDict, total=False):
     """Whether the key existed before the operation."""
     value: bytes | None
     version: VersionList | None
+    time: int
+    """Only for a get: the time of the write, unless the record is from before format 3."""
     expires_at: int
     shard: str
     node: str
@@ -85,6 +87,7 @@ class ScanItem(TypedDict):
     key: bytes
     value: NotRequired[bytes]
     version: VersionList
+    time: NotRequired[int]
     expires_at: NotRequired[int]
 
 
@@ -212,6 +215,8 @@ def result_of(batch: b.Batch, reply: b.BatchReply, i: int, shard: str, node: str
         result["value"] = value
         if version:  # a transaction that reads its own write gets none
             result["version"] = [*version]
+            if time_ms := reply.time_ms(i):
+                result["time"] = time_ms
         if i in reply.expires_at:
             result["expires_at"] = reply.expires_at[i]
     result["shard"], result["node"], result["consistency"] = shard, node, batch.consistency

@@ -93,7 +93,7 @@ func (e *Error) Is(target error) bool {
 type Revision [2]uint64
 
 // Entry is a value, a change, or the result of an operation in Batch or Txn. Key, Value, Revision,
-// Operation and Created are as in NATS KV, but only a change or a past version has a time.
+// Operation and Created are as in NATS KV, but a value from before the upgrade from 0.3.0 has no time.
 // ExpiresAt is in milliseconds since 1970, or 0 without a TTL. Cursor resumes a watch: see
 // ResumeFrom. Found says whether the key of an operation existed before it, and Err is its failure.
 type Entry struct{ r *reply }
@@ -109,8 +109,8 @@ func (e *Entry) Err() error                      { return e.r.err() }
 func (e *Entry) Info() Info                      { return e.r.Info }
 
 func (e *Entry) Created() (created time.Time) {
-	if e.r.Time != 0 {
-		created = time.UnixMilli(e.r.Time)
+	if ms := cmp.Or(e.r.Time, e.r.Written_at); ms != 0 {
+		created = time.UnixMilli(ms)
 	}
 	return created
 }
@@ -387,7 +387,8 @@ type reply struct {
 	Code, Message, Met, Cursor, From, Slice string
 	Key, Value, Data                        []byte
 	Version                                 Revision
-	Expires_at, Time, Since, Lag_ms, Format int64
+	Expires_at, Time, Written_at            int64
+	Since, Lag_ms, Format                   int64
 	Retry, Found, Current                   bool
 	Results, Items, Changes, Versions       []*reply
 	cause                                   error

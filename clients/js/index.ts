@@ -86,8 +86,9 @@ export class KvError extends Error {
 }
 
 /**
- * A value or a change. An expiry is a PURGE too. `expiresAt` is in ms since 1970. Only a change or
- * a past version has `created`. `info` has the other fields of the reply, such as `shard`.
+ * A value or a change. An expiry is a PURGE too. `expiresAt` is in ms since 1970. `created` is the time
+ * of the write; a value from before the upgrade from 0.3.0 has none. `info` has the other fields of
+ * the reply, such as `shard`.
  */
 export type KvEntry = ReturnType<typeof entryOf>;
 /** `isUpdate` is true from the last initial value on. */
@@ -276,6 +277,7 @@ export class KV {
     const body = { ...filterOf(opts.key ?? ">"), ...flags, limit: 1000 };
     const stopped = new AbortController();
     let [cursor, hasValues, lagMs] = [opts.resumeFrom, false, 0];
+    let hasInitial = false;
     const received: KvWatchEntry[] = [];
 
     /** Appends the entries of the next reply to `received`, and returns the reply. */
@@ -287,6 +289,7 @@ export class KV {
         // Only the last change may skip the whole page.
         const own = change === page.changes.at(-1) ? page.cursor : (page.from ?? cursor);
         const entry = { ...entryOf(change), isUpdate: page.current && "time" in change };
+        hasInitial ||= !("time" in change);
         if (!opts.ignoreDeletes || change.op === "put") received.push({ ...entry, cursor: own });
       }
       [cursor, hasValues, lagMs] = [page.cursor, page.current, page.lag_ms];
@@ -296,7 +299,7 @@ export class KV {
     };
 
     while (!hasValues && !received.length) checked([await poll(0)]);
-    let isCurrent = hasValues && received.every((entry) => entry.created);
+    let isCurrent = hasValues && !hasInitial;
     async function* changes() {
       for (let failure: KvError | undefined; !stopped.signal.aborted;) {
         // An entry waits until a reply shows whether it is the last initial value.
@@ -563,7 +566,8 @@ const revisionOf = (fields: Fields): Revision | undefined => fields.version?.joi
 /** As in NATS KV, the revision 0 also means absent. */
 const versionOf = (at: Revision | null) => (at ? String(at).split(".").map(Number) : null);
 
-function entryOf({ key, value, version, time, expires_at, found, ...info }: Fields) {
+function entryOf({ key, value, version, time, written_at, expires_at, found, ...info }: Fields) {
+  time ??= written_at;
   const [keyBytes, bytes] = [key, value].map((data) => (data ? bufferOf(data) : Buffer.alloc(0)));
   return {
     key: textOf(keyBytes),

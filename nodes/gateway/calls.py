@@ -147,6 +147,7 @@ class _Entry(Struct, gc=False):
     found: bool
     value: str | UnsetType
     version: b.Version | UnsetType
+    time: int | UnsetType
     expires_at: int | UnsetType
     shard: str
     node: str
@@ -187,5 +188,6 @@ def encode_results(batch: Batch, reply: BatchReply, shards: list[str], node: str
         versions = [version or UNSET for version in reply.versions()]
     expiries = map(reply.expires_at.get, range(len(shards)), _OMITTED) if reply.expires_at else _OMITTED
     read = repeat(dict(zip(("epoch", "seq", "age_ms"), reply.read, strict=True))) if reply.read else _OMITTED
-    keys = map(bytes.decode, batch.keys)
-    return [*map(_encode, map(_Entry, keys, found, values, versions, expiries, shards, repeat(node), level, read))]
+    keys, times = map(bytes.decode, batch.keys), reply.times_ms(UNSET)
+    entries = map(_Entry, keys, found, values, versions, times, expiries, shards, repeat(node), level, read)
+    return [*map(_encode, entries)]

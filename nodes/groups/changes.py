@@ -203,6 +203,7 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
                 key=key_in(i["key"]),
                 value=i.get("value"),
                 version=(i["version"][0], i["version"][1]),
+                written_at=i.get("time"),
                 expires_at=i.get("expires_at"),
             )
             for i in page["items"]

@@ -12,7 +12,9 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.entry import IMPORT, LogRecord
+from bus_kv.protocol.format import require_format
 from bus_kv.protocol.imports import Import, checked_chunk, encode_chunk
+from bus_kv.protocol.logged import TIMES_FORMAT
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, keyspace_in, token_range
 from nodes.kv.flush import Committed
 from nodes.kv.ownership import Ownership
@@ -24,9 +26,13 @@ _ANY_SIZE = Sizes(64 << 20)
 """The limits of the largest `max_payload`. The primary has applied its own, which may differ from a follower's."""
 
 
-def import_record(prefix: bytes, chunk: bytes, own: Ranges, sizes: Sizes, epoch: int, first: int) -> LogRecord | None:
-    """Return the record for the first rows of a chunk that lie in one of these ranges. Raises MalformedRequest."""
+def import_record(
+    prefix: bytes, chunk: bytes, own: Ranges, sizes: Sizes, epoch: int, first: int, has_times: bool
+) -> LogRecord | None:
+    """Return the record for the first rows of a chunk that lie in one of these ranges. Raises BusKVError."""
     rows = checked_chunk(chunk, keyspace_in(prefix)[1], sizes)
+    if "time_ms" in rows.column_names and not has_times:
+        require_format(TIMES_FORMAT - 1, TIMES_FORMAT, "a chunk with write times")
     positions = rows["key"]
     at = bisect_right(own, prefix + positions[0].as_py())
     if at % 2 == 0:

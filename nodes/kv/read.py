@@ -53,15 +53,16 @@ def get_reply(
 def read_reply(records: list[Known | None], bytes_max: int) -> BatchReply:
     """Build a reply with as many values as fit, always including the first. The other gets are UNANSWERED."""
     outcomes = bytes([b.FOUND]) * len(records)
+    rows: list[Any] = records
     if not all(records):
         outcomes = bytes([b.MISSING if r is None else b.FOUND for r in records])
-    columns: Any = zip(*[r or _NO_RECORD for r in records], strict=True)
-    values, epochs, seqs, expires_at, _ = map(list, columns)  # `fit_values` removes Unread values
-    reply = BatchReply(outcomes, epochs, seqs, values)
+        rows = [r or _NO_RECORD for r in records]
+    values, epochs, seqs, expires_at, times_ms = zip(*rows, strict=True)  # `fit_values` removes Unread values
+    reply = BatchReply(outcomes, [*epochs], [*seqs], [*values], times=b.packed_times(times_ms))
     if expires_at.count(None) < len(records):
         reply.expires_at = {i: at for i, at in enumerate(expires_at) if at is not None}
     fit_values(reply, bytes_max, keep=1)
-    if epochs.count(epochs[0]) == len(epochs):
+    if epochs.count(epochs[0]) == len(epochs) and b.UNANSWERED not in reply.outcomes:
         reply.epochs = epochs[0]
     return reply
 
@@ -89,6 +90,8 @@ def fit_values(reply: BatchReply, bytes_max: int, keep: int = 0) -> None:
             room += size + READ_BYTES - UNANSWERED_BYTES
             reply.expires_at.pop(i, None)
     reply.outcomes = bytes(outcomes)
+    # The largest value leaves no room for the times of the gets after it.
+    reply.times = reply.times[: b.TIME_BYTES * (outcomes.rfind(b.FOUND) + 1)]
 
 
 def values_needed(

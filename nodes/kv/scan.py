@@ -89,7 +89,7 @@ class PageReader:
             wanted, cost = _wanted(request, leaf)
             examined += cost
             for key, head in reversed([*wanted]) if reverse else wanted:
-                value, epoch, seq, expires_at, _ = record = table.record_of(key, head)
+                value, epoch, seq, expires_at, written_at = record = table.record_of(key, head)
                 if expires_at is not None and store.is_expired(key, record):
                     continue
                 room -= len(key) + ITEM_BYTES + (0 if keys_only else len(value))
@@ -102,6 +102,8 @@ class PageReader:
                     unread[key] = len(value)
                 else:
                     item["value"] = value
+                if written_at is not None:
+                    item["time"] = written_at
                 if expires_at is not None:
                     item["expires_at"] = expires_at
                 items.append(item)

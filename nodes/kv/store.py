@@ -404,7 +404,7 @@ class Store:
         if self.full_node:
             raise write.no_memory(self.full_node)
         own = self.ranges.committed & self.ranges.end
-        record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[SEQ] + 1)
+        record = import_record(prefix, chunk, own, self.sizes, self.log.epoch, self.log.last[SEQ] + 1, self.has_times)
         if record is None:
             raise outside(self.group)
         self.log.append(record, len(record.body))

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from bus_kv.core.disk import EXPIRES_AT, INLINE_BYTES_MAX, RECORD_EPOCH, RECORD_SEQ, VALUE, Record, Unread
+from bus_kv.core.disk import EXPIRES_AT, INLINE_BYTES_MAX, RECORD_EPOCH, RECORD_SEQ, VALUE, WRITTEN_AT, Record, Unread
 from bus_kv.errors import (
     BusKVError,
     Conflict,
@@ -581,10 +581,12 @@ class Evaluator:
     def _reply(self) -> BatchReply:
         reply = BatchReply(bytes(self.outcomes), self.epochs, self.seqs, failures=self.failures)
         if self.found or self.returned:
-            records = map(self.found.get, range(len(self.batch)))
+            records = [*map(self.found.get, range(len(self.batch)))]
             values: list[Any] = [r[VALUE] if r else None for r in records]
             reply.values = values
             reply.expires_at = {i: r[EXPIRES_AT] for i, r in self.found.items() if r[EXPIRES_AT] is not None}
+            if self.found:
+                reply.times = b.packed_times([r[WRITTEN_AT] if r else None for r in records])
             fit_values(reply, self._reply_room)
             for i, value in self.returned.items():  # their space is already reserved
                 values[i] = value

@@ -70,7 +70,7 @@ async def keys(console: Console, parameters: Mapping[str, str]) -> AsyncIterator
                 break
             for change in changes:
                 row, position = _row(change), position_of(policy, change.key)
-                recent.appendleft(row | {"op": change.op, "time_ms": change.time_ms})
+                recent.appendleft(row | {"op": change.op})
                 is_before = start is not None and (first is None or position < first)
                 is_after = cursor is not None and (last is None or position > last)
                 if change.value is None:
@@ -86,6 +86,7 @@ def _row(found: Entry | Change) -> dict[str, object]:
         "preview": shown_value(value[:PREVIEW_BYTES])[0],
         "size": len(value),
         "version": version_text(found.version),
+        "time_ms": found.time_ms,
         "expires_at": found.expires_at,
     }
 

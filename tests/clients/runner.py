@@ -45,7 +45,7 @@ def shown(item: Any) -> Fields:
         "cursor": get("cursor"),
         "found": get("found"),
         "expires_at": get("expires_at"),
-        "time": get("time_ms"),
+        "time": get("time_ms") or get("time"),
         "shard": get("shard"),
         "request_id": get("request_id"),
     }

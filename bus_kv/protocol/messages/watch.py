@@ -19,7 +19,9 @@ class KeyChange(Struct, kw_only=True, omit_defaults=True, gc=False):
     value: bytes | None = None
     version: Position
     time: TimeMs | None = None
-    """Log time of the write. A value from the first pages of a watch has none."""
+    """Log time of the write. A value from the first pages of a watch has none: clients recognize it by that."""
+    written_at: TimeMs | None = None
+    """Only for such a value: the log time of its write, unless that was before format 3."""
     expires_at: Count | None = None
     details: dict[str, str | None] | None = None
     purged: bool = False

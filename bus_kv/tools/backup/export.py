@@ -32,7 +32,7 @@ class _Unread(NamedTuple):
 
 
 async def export(db: Client, keyspace: str, cut: Cursor) -> AsyncGenerator[Any]:
-    """Yield tables with key, value, epoch, seq and expires_at. Raises BusKVError.
+    """Yield tables with key, value, epoch, seq, expires_at and, from format 3 on, time_ms. Raises BusKVError.
 
     Together they have each key of the cut once, but may lack those that are written meanwhile.
     """

@@ -16,6 +16,7 @@ from bus_kv.client.client import Client
 from bus_kv.client.queries import IMPORT
 from bus_kv.errors import BusKVError, ValueTooLarge
 from bus_kv.protocol.imports import ROW_BYTES, encode_chunk, rows_bytes_max
+from bus_kv.protocol.logged import TIMES_FORMAT
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.requests import given
 
@@ -26,12 +27,14 @@ RETRY_FOR_S = 60.0
 """How long a request is repeated while a group fails over, or waits for its disk or its index."""
 
 
-def importable(records: Any, policy: str) -> Any:
+def importable(records: Any, policy: str, format: int) -> Any:
     """Return the records that have not expired, with the columns of a chunk, in the order of their positions."""
     keys, times = records["key"], records["expires_at"].cast(pa.int64()).fill_null(0)
     if policy == "hash":
         keys = pa.array([position_of(policy, key) for key in keys.to_pylist()], pa.binary())
     rows = pa.table({"key": keys, "value": records["value"].fill_null(b""), "expires_at": times})
+    if format >= TIMES_FORMAT:
+        rows = rows.append_column("time_ms", records["time"].cast(pa.int64()).fill_null(0))
     if pc.max(times).as_py():
         rows = rows.filter(pc.or_(pc.equal(times, 0), pc.greater(times, round(time.time() * 1000))))
     return rows.sort_by("key")

@@ -47,8 +47,10 @@ _SCHEMA = pa.schema(
         ("expires_at", _TIME),
         ("time", _TIME),
         *[(name, pa.string()) for name in DETAILS],
+        ("written_at", _TIME),
     ]
 )
+"""`time` marks a change, so a record of an export has its time in `written_at`. Files of 0.3.0 lack that column."""
 _Item = TypeVar("_Item")
 _Read = TypeVar("_Read")
 
@@ -62,7 +64,7 @@ class Damaged(BackupError):
 
 
 class BackupRow(NamedTuple):
-    """A change of a key. A value from the export of a full backup has no `time`.
+    """A change of a key. In a file, a value from the export of a full backup has no `time`.
 
     A row whose `op` is "refresh" has no value and no time. It raises the `expires_at` of the version that it names.
     """
@@ -136,6 +138,8 @@ class Manifest:
 def table_of_records(keyspace: str, records: Any) -> Any:
     """Return the rows of a file for a table of an export."""
     added = {"keyspace": pa.repeat(keyspace, records.num_rows), "op": pa.repeat("put", records.num_rows)}
+    if "time_ms" in records.column_names:
+        added["written_at"] = records["time_ms"]
     return _with_all_columns({name: records[name] for name in records.column_names} | added, records.num_rows)
 
 
@@ -295,7 +299,10 @@ class Folder:
         def read(file: DataFile) -> Any:
             data = self.read_checked(file)
             with self._failing(f"decode {file.path}"):
-                return pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(columns, use_threads=False)
+                rows = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(columns, use_threads=False)
+            if "written_at" in columns and "written_at" not in rows.column_names:
+                return rows.append_column("written_at", pa.nulls(len(rows), _TIME))
+            return rows
 
         return _read_ahead(read, files)
 

@@ -77,12 +77,12 @@ async def restore(
         for name, target in names.items():
             result = results[target] = Restored()
             reader, own = state(folder, files[name]), staged[name].result()
-            read = partial(asyncio.to_thread, _read, reader, manifest.keyspaces[name].policy)
-            reading = asyncio.ensure_future(read())
+            read = partial(_read, reader, manifest.keyspaces[name].policy, map.format)
+            reading = asyncio.ensure_future(asyncio.to_thread(read))
             try:
                 for file in files[name]:
                     rows, expired = await reading
-                    reading = asyncio.ensure_future(read())  # the next file is read while this one is sent
+                    reading = asyncio.ensure_future(asyncio.to_thread(read))  # it is read while `rows` are sent
                     await fill(db, own, rows)
                     result.keys, result.expired = result.keys + rows.num_rows, result.expired + expired
                     advance(done := done + file.rows, total)
@@ -127,11 +127,11 @@ async def _until_serving(db: Client) -> None:
         await asyncio.sleep(0.2)
 
 
-def _read(reader: Iterator[Any], policy: str) -> tuple[Any, int]:
+def _read(reader: Iterator[Any], policy: str, format: int) -> tuple[Any, int]:
     """Return the rows to import from the next file, and the number of those that have expired."""
     if (records := next(reader, None)) is None:
         return None, 0
-    rows = importable(without_holders(records), policy)
+    rows = importable(without_holders(records), policy, format)
     return rows, records.num_rows - rows.num_rows
 
 

@@ -16,7 +16,7 @@ from bus_kv.runtime.clock import time_text
 from bus_kv.sql.check import check
 from bus_kv.sql.result import ERRORS, QueryResult, as_failure
 from bus_kv.sql.views import connect
-from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, time_of
+from bus_kv.tools.backup.folder import DETAILS, BackupError, BackupRow, Damaged, Folder, Manifest, time_of
 from bus_kv.tools.backup.state import chains, require_keyspaces, state, without
 
 VIEWS = {name: DATA_VIEWS[name] for name in ("kv", "oplog")}
@@ -128,7 +128,7 @@ class BackupQuery:
         saved = [backup.keyspaces[keyspace] for backup in self._lineage if keyspace in backup.keyspaces]
         files = [file for own in saved for file in reversed(own.history + own.files) if file.changes]
         needs_details, purged = not _DETAILED.isdisjoint(columns), set[bytes]()
-        wanted = {"key", "op", "operation", "outcome"} | columns & {"value", "epoch", "seq", "time", *DETAILS}
+        wanted = {"key", "op", "operation", "outcome"} | columns & {*BackupRow._fields, *DETAILS}
         for rows in self._folder.read_tables(files, sorted(wanted)):
             if purged or pc.any(pc.or_kleene(*[pc.equal(rows[c], "purge") for c in ("op", "operation")])).as_py():
                 rows = _unpurged(rows, purged)

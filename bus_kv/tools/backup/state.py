@@ -47,19 +47,21 @@ def state(folder: Folder, chain: list[DataFile], has_values: bool = True) -> Ite
     The rows are read from the newest to the oldest, so the first row of a key decides. The export of a full backup
     comes before all changes, and has each key once. So only the keys that have changed since then are kept in memory.
     Refreshes follow the changes of their backup, so they are known before the rows that they extend.
+    In the result, `time` is the time of the write for every row, if the backup knows it.
     """
     later: dict[bytes, tuple[int, int]] = {}
     refreshed: dict[tuple[bytes, int, int], int] = {}
     wanted = [name for name in BackupRow._fields if has_values or name != "value"]
-    for file, rows in zip(chain, folder.read_tables(chain, wanted), strict=True):
+    for file, rows in zip(chain, folder.read_tables(chain, [*wanted, "written_at"]), strict=True):
         if not has_values:
             rows = rows.add_column(1, "value", pa.nulls(len(rows), pa.binary()))
-        is_refresh = pc.equal(rows["op"], "refresh")
+        is_change, is_refresh = pc.is_valid(rows["time"]), pc.equal(rows["op"], "refresh")
+        times = pc.coalesce(rows["time"], rows["written_at"])
+        rows = rows.drop_columns(["time", "written_at"]).append_column("time", times)
         for row in rows_of(rows.filter(is_refresh)):
             version = row.key, row.epoch, row.seq
             refreshed[version] = max(row.expires_at or 0, refreshed.get(version, 0))
-        rows = without(rows, is_refresh)
-        changes, records = without(rows, pc.is_null(rows["time"])), without(rows, pc.is_valid(rows["time"]))
+        changes, records = without(rows, pc.invert(is_change)), without(rows, pc.or_(is_change, is_refresh))
         columns = [changes[name].to_pylist() for name in ("key", "op", "epoch", "seq")]
         current = []
         for at, (key, op, epoch, seq) in reversed([*enumerate(zip(*columns, strict=True))]):

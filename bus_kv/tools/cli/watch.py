@@ -119,7 +119,7 @@ def _print(call: Call, change: Change) -> None:
         "key": change.key,
         "value": change.value,
         "version": change.version,
-        "time": change.time_ms,
+        "written_at" if change.is_initial else "time": change.time_ms,
         "expires_at": change.expires_at,
         "purged": change.purged or None,
         "cursor": change.cursor,

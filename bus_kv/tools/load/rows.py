@@ -112,7 +112,7 @@ class Shape:
         return Row(key, value, ttl_ms, expires_at, keyspace)
 
 
-_PLAIN_FIELDS = frozenset([*Shape().wanted(), "keyspace", "version", "expires_at"])
+_PLAIN_FIELDS = frozenset([*Shape().wanted(), "keyspace", "version", "time", "expires_at"])
 _is_id = lru_cache(maxsize=64)(is_id)
 
 

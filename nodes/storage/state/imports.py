@@ -29,7 +29,7 @@ def imported_rows(imports: Iterable[Import]) -> Any:
     """Build the table of the records of these imports."""
     tables = [IMPORTED.empty_table()]
     for prefix, chunk, epoch, first, *_ in imports:
-        keys, values, times = decode_chunk(chunk).columns
+        keys, values, times, *_ = decode_chunk(chunk).columns
         tokens, count = pc.binary_join_element_wise(prefix, keys, b""), len(keys)
         versions = pa.repeat(epoch, count), pc.cumulative_sum(pa.repeat(1, count), start=first - 1)
         expires_at = pc.if_else(pc.equal(times, 0), None, times)

@@ -87,6 +87,7 @@ function details(state, key) {
   const outdated =
     (entry.is_outdated || lead(state, key) > 0) && badge("warn", "outdated: the key has changed");
   const facts = entry.version && html`<p class="facts dim">Version <code>${entry.version}</code> · ${bytes(entry.size)} ·
+    ${entry.time_ms && `written ${time(entry.time_ms)} ·`}
     ${entry.expires_at ? `expires in ${lifetime(entry, state)}` : "does not expire"}${entry.is_escaped && " · shown with \\xNN escapes"}</p>`; // prettier-ignore
   const older =
     entry.has_more && html`<p class="foot">bus-kv history lists the older versions.</p>`;

@@ -253,6 +253,7 @@ async def test_a_write_needs_the_version_that_the_user_saw(web: Http, db: bus_kv
     for value, version in (("mine", seen), (None, seen), ("mine", None), (None, None)):
         conflict = (await write(value, version))["conflict"]
         assert conflict["text"] == (await db.get(key)).text == "theirs"
+        assert conflict["time_ms"] == (await anext(db.history(key))).time_ms
     seen = (await write("mine", conflict["version"], ttl_ms=10**7))["version"]
     entry = await db.get(key)
     assert (entry.text, entry.expires_at is not None) == ("mine", True)

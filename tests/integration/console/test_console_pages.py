@@ -386,6 +386,7 @@ async def test_an_edit_keeps_the_expiry_unless_it_is_removed(page: Page, db: Cli
     assert after.expires_at == before.expires_at
 
     await expect(page.locator(".value")).to_have_text("new")
+    await expect(page.locator(".facts")).to_contain_text("written 20")
     await button(page, "Edit").click()
     await page.get_by_label("Remove the expiry").check()
     await confirm(page, "Save")

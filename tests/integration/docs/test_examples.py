@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, REPOSITORY, environment, run_module, start_module
 
 URL = "nats://127.0.0.1:4222"
-VARYING = ("node", "time", "request_id", "state", "from")
+VARYING = ("node", "time", "written_at", "request_id", "state", "from")
 
 
 def blocks(page: str, language: str) -> list[str]:

@@ -35,9 +35,9 @@ def folder_of(format: int) -> Path:
 
 
 async def contents(cluster: Cluster) -> dict[str, Any]:
-    """Return the keys of each keyspace with their values, versions and expiry times."""
+    """Return the keys of each keyspace with their values, versions, write times and expiry times."""
     scans = {name: await cluster.until_ok("scan", keyspace=name) for name in KEYSPACES}
-    names = ("key", "value", "value_b64", "version", "expires_at")
+    names = ("key", "value", "value_b64", "version", "time", "expires_at")
     return {
         keyspace: [{name: item[name] for name in names if name in item} for item in page["items"]]
         for keyspace, page in scans.items()

@@ -106,7 +106,7 @@ STEP = t.Step(
 
 def samples(format: int) -> dict[str, Sample]:
     """Return a sample of everything that is stored or sent in this format. Add what a new format adds."""
-    return {**_entries(format), **_positional(), **_maps(format), **_heartbeats()}
+    return {**_entries(format), **_positional(format), **_maps(format), **_heartbeats()}
 
 
 # ---- the log ----
@@ -145,6 +145,8 @@ def _entries(format: int) -> dict[str, Sample]:
     if format >= 3:
         grown = STEP._replace(kind=t.COMMITTED).encode({b"prefix": -7})
         writes["decision with growth"] = _write([(b.DECIDE, b"print", done), (b.TXN_STEP, grown, done)], atomic=True)
+        writes["write times"] = _write([(b.PUT, b"v", new)], has_times=True)
+        writes["write times and a trace"] = _write([(b.PUT, b"v", new)], has_times=True, traces=[(0, 1, TRACE)])
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()
@@ -163,14 +165,14 @@ def _entries(format: int) -> dict[str, Sample]:
     }
 
 
-def _write(operations: list[tuple[int, bytes | None, int]], **fields: Any) -> LogRecord:
+def _write(operations: list[tuple[int, bytes | None, int]], has_times: bool = False, **fields: Any) -> LogRecord:
     """Return the record of these operations: (kind, value, outcome)."""
     kinds, values, outcomes = zip(*operations, strict=True)
     keys = [RANGE.token_of(b"key%d" % i) for i in range(len(kinds))]
     identity = {"client": "client", "numbers": range(9, 9 + len(kinds))}
     batch = b.Batch(bytes(kinds), keys, [*values], **{**identity, **fields})
     trace = TRACE if batch.traces else ""
-    logged = LoggedBatch(batch, bytes(outcomes), b.digests(batch), 7, 11, TIME_MS, -3, trace)
+    logged = LoggedBatch(batch, bytes(outcomes), b.digests(batch), 7, 11, TIME_MS, -3, trace, has_times)
     return write_record(logged, batch.encode())
 
 
@@ -193,7 +195,7 @@ def _content(logged: LoggedBatch) -> LoggedBatch:
 # ---- other bytes whose fields have positions ----
 
 
-def _positional() -> dict[str, Sample]:
+def _positional(format: int) -> dict[str, Sample]:
     batch = b.Batch(bytes([b.PUT]), [b"a"], [b"v"])
     held = t.OpenTransactions([t.Intent(STEP, batch.encode(), TIME_MS)], [STEP._replace(kind=t.COMMITTED)])
     (start, end), middle = token_range(RANGE.prefix), RANGE.token_of(b"m")
@@ -207,6 +209,7 @@ def _positional() -> dict[str, Sample]:
         {0: TIME_MS},
         {1: {"code": "CONFLICT"}},
         (7, 11, 3),
+        b.packed_times([TIME_MS - 1, None] if format >= 3 else []),
     )
     fixed = {
         "token: range": RANGE.token_of(b"apple"),

@@ -213,6 +213,12 @@ def _check_key(
         raise Violation(f"W1: it was told {told}, and the log has {ops}")
     if [c.get("purged", False) for c in told] != [op.is_purge for op in logged]:
         raise Violation(f"E2: it was told {told}, and the log has {logged}")
+    if (
+        told
+        and "time" not in told[0]
+        and told[0].get("written_at") != (logged[0].time_ms if logged[0].has_time else None)
+    ):
+        raise Violation(f"W2: its value {told[0]} has another write time than {logged[0]}")
     if any("time" not in change for change in told[1:]):
         raise Violation(f"W1: an initial value follows a change: {told}")
     if watcher.ended_by is not None:

@@ -91,7 +91,7 @@ def test_an_unread_value_is_not_answered() -> None:
     assert reply.outcomes == bytes([b.FOUND, b.UNANSWERED, b.MISSING, b.UNANSWERED])
     assert reply.values == [b"v", None, None, None]
     assert reply.versions() == [(1, 5), None, None, None]
-    assert reply.expires_at == {}
+    assert (reply.expires_at, reply.times_ms()) == ({}, [70, None, None, None])
 
 
 @pytest.mark.parametrize(("field", "following"), [("next", [1, 8]), ("cursor", "1.8")])

@@ -22,6 +22,7 @@ from bus_kv.protocol.batch import (
     decode_batch,
     decode_batch_reply,
     digests,
+    packed_times,
     split_batch,
 )
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
@@ -243,9 +244,11 @@ def test_a_reply_round_trips(outcomes: bytes, first: int | None, with_read: bool
         {0: 5},
         {count - 1: {"code": "CONFLICT"}},
         (1, 2, 3) if with_read else None,
+        packed_times(times := data.draw(st.lists(st.none() | st.integers(1, 2**42), max_size=count))),
     )
     again = decode_batch_reply(decode_cbor(encode_cbor(reply.to_wire())), len(reply.outcomes))
     assert [again.version(i) for i in range(count)] == [reply.version(i) for i in range(count)]
     assert (again.outcomes, again.expires_at) == (outcomes, reply.expires_at)
     assert again.failures == reply.failures
+    assert again.times_ms() == [*map(again.time_ms, range(count))] == times + [None] * (count - len(times))
     assert list(again.read or ()) == list(reply.read or ())

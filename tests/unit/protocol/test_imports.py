@@ -24,12 +24,13 @@ def offsets(*numbers: int) -> bytes:
     return b"".join([number.to_bytes(4, "little", signed=True) for number in numbers])
 
 
-@given(st.dictionaries(st.binary(min_size=1), st.binary(), min_size=1), st.integers(0, 3))
-def test_a_part_of_a_chunk_is_a_chunk(values: dict[bytes, bytes], first: int) -> None:
+@given(st.dictionaries(st.binary(min_size=1), st.binary(), min_size=1), st.integers(0, 3), st.booleans())
+def test_a_part_of_a_chunk_is_a_chunk(values: dict[bytes, bytes], first: int, has_times: bool) -> None:
     pairs, first = sorted(values.items()), first % len(values)
-    rows = checked_chunk(chunk_of(dict(pairs), expires_at=7), "range", SIZES)
+    times = {"expires_at": 7, "time_ms": 5} if has_times else {"expires_at": 7}
+    rows = checked_chunk(chunk_of(dict(pairs), **times), "range", SIZES)
     part = checked_chunk(encode_chunk(rows[first:]), "range", SIZES)
-    assert [tuple(row.values()) for row in part.to_pylist()] == [(*pair, 7) for pair in pairs[first:]]
+    assert [tuple(row.values()) for row in part.to_pylist()] == [(*pair, *times.values()) for pair in pairs[first:]]
 
 
 @pytest.mark.parametrize(
@@ -44,6 +45,10 @@ def test_a_part_of_a_chunk_is_a_chunk(values: dict[bytes, bytes], first: int) ->
         chunk_of({b"12345678a": bytes(SIZES.value + 1)}),
         chunk_of({b"12345678%d" % i: bytes(SIZES.value) for i in range(9)}),
         chunk_of({b"12345678a": b""}, expires_at=-1),
+        chunk_of({b"12345678a": b""}, time_ms=2**62),
+        packed(offsets(0, 9), b"12345678a", offsets(0, 0), b""),
+        packed(offsets(0, 9), b"12345678a", offsets(0, 0), b"", bytes(8), b""),
+        packed(offsets(0, 9), b"12345678a", offsets(0, 0), b"", bytes(8), bytes(8), bytes(8)),
         packed(offsets(0), b"", offsets(0), b"", b""),
         packed(offsets(0, 99), b"12345678a", offsets(0, 0), b"", bytes(8)),
         packed(offsets(0, 9), b"12345678a", offsets(-5, 0), b"", bytes(8)),

@@ -6,12 +6,23 @@ import secrets
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 
-from bus_kv.tools.backup.folder import BackupRow, Chain, Folder, Manifest, Saved, backup_id, table_of_changes
+from bus_kv.tools.backup.folder import (
+    BackupRow,
+    Chain,
+    Folder,
+    Manifest,
+    Saved,
+    backup_id,
+    rows_of,
+    table_of_changes,
+    table_of_records,
+)
 from bus_kv.tools.backup.history import prune
 from bus_kv.tools.backup.sql import BackupQuery
-from bus_kv.tools.backup.state import verify
+from bus_kv.tools.backup.state import state, verify
 from tests.support.command import Ran, run_module
 
 FIRST_MS = 1767225600000
@@ -128,3 +139,14 @@ async def test_mistakes_get_advice(tmp_path: Path, arguments: list[str], advice:
     add(tmp_path)
     ran = await sql(tmp_path, *arguments)
     assert (ran.code != 0, advice in ran.err) == (True, True), ran.err
+
+
+@pytest.mark.parametrize("has_times", [True, False], ids=["this release", "0.3.0"])
+def test_a_record_has_its_write_time_if_its_file_knows_it(tmp_path: Path, has_times: bool) -> None:
+    records = {"key": [b"a", b"b"], "value": [b"", b""], "epoch": [1, 1], "seq": [1, 2], "time_ms": [5, None]}
+    exported = table_of_records("a", pa.table(records))
+    rows = pa.concat_tables([exported, table_of_changes("a", [BackupRow(b"c", b"", "put", 1, 3, None, 7)])])
+    folder = Folder(str(tmp_path))
+    file = folder.write_tables("data/0/a.parquet", [rows if has_times else rows.drop_columns("written_at")])
+    assert [row.time for row in rows_of(next(state(folder, [file])))] == [5 if has_times else None, None, 7]
+    assert file.changes == 1
