@@ -50,6 +50,7 @@ async def test_a_key_lives_from_put_to_delete(bus: Bus, key: str, codec: str) ->
         "found": True,
         "value": text("fruit"),
         "version": version,
+        "time": (await bus.ok("history", key=key))["versions"][0]["time"],
         "shard": "s1",
         "node": "n1",
         "consistency": "quorum",
