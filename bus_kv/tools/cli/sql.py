@@ -56,9 +56,9 @@ async def sql(
 
     Views and their columns:
 
-    - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at, group_id
+    - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at, group_id, time
     - oplog: keyspace, shard, epoch, seq, time, op, key, key_text, value, value_text, client,
-      request_id, txn_id, trace_id, outcome, group_id
+      request_id, txn_id, trace_id, outcome, group_id, expires_at
     - txns (decided transactions): txn_id, keyspace, shard, epoch, seq, time, duration_ms, outcome,
       participants, key, key_text, trace_id, group_id
     - locks (keys held by undecided transactions): txn_id, keyspace, shard, time, op, key, key_text,
