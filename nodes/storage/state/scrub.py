@@ -15,10 +15,10 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from bus_kv.core.disk import FilesChecked
+from bus_kv.core.disk import FilesChecked, Watermark
 from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.messages.scrub import BUCKET_BITS, TOKEN_BYTES_MAX, BucketSum, SumsWanted
-from nodes.storage.damage import DamagedFiles, damage_of
+from nodes.storage.damage import DamagedFiles, damage_of, read_note, write_note
 from nodes.storage.log import LOG_NAME, check_log
 from nodes.storage.schema import key_among, scalar
 from nodes.storage.state.blocks import BadBlock, BlockChecker
@@ -34,6 +34,7 @@ SAMPLE_KEYS = 8
 WRONG_KEYS_MAX = 100
 ROWS_SHARE = 0.8
 """Share of the rows in the progress of a check. The blocks have the rest."""
+_IS_NOTED = "FROM state.meta WHERE name = 'miscounted'"
 
 
 def sum_records(db: DuckDBPyConnection, scope: Scope, wanted: SumsWanted) -> list[BucketSum] | None:
@@ -50,22 +51,38 @@ def sum_records(db: DuckDBPyConnection, scope: Scope, wanted: SumsWanted) -> lis
     return None if any(bucket is None for bucket, *_ in sums) else sums
 
 
-def miscounted(file: StateFile, db: DuckDBPyConnection) -> dict[str, int]:
-    """Return the owners that have more or fewer records than their log has created, each with the number on disk."""
-    counts = {}
-    for name, mark in file.marks.items():
-        if mark.last and mark.last >= mark.whole_seq:
+def check_counts(file: StateFile) -> Damage | None:
+    """Note damage if an owner has more or fewer records than its log has created. Raises duckdb.Error and OSError.
+
+    An operator accepts such a loss by deleting the note. The watermarks then take the numbers that are on disk.
+    """
+    directory, wrong = file.path.parent, dict[str, Watermark]()
+    with file.cursor() as db:
+        was_noted = scalar(db, f"SELECT count(*) {_IS_NOTED}") > 0
+        for name, mark in file.marks.items():
             records = records_in(file.scopes[name].row_sets)
-            counts[name] = scalar(db, f"SELECT count(*) FROM {records}") if records else 0
-    return {name: count for name, count in counts.items() if count != file.marks[name].keys}
+            if mark.last and mark.last >= mark.whole_seq:
+                count = scalar(db, f"SELECT count(*) FROM {records}") if records else 0
+                wrong |= {name: replace(mark, keys=count)} if count != mark.keys else {}
+
+    def accept(db: DuckDBPyConnection) -> LayoutChange:
+        db.execute(f"DELETE {_IS_NOTED}")
+        return LayoutChange(file.layout, wrong)
+
+    if was_noted and read_note(directory) is None:
+        file.change(accept)
+        return None
+    if not wrong:
+        return None
+    name = min(wrong)
+    counts = f"{wrong[name].keys:,} keys of {name} instead of {file.marks[name].keys:,}"
+    write_note(directory, damage := damage_of("differs", f"the state {file.path} has {counts}"))
+    if not was_noted:
+        file.do(lambda db: db.execute("INSERT INTO state.meta VALUES ('miscounted', '')"))
+    return damage
 
 
-def count_damage(file: StateFile, counts: dict[str, int]) -> Damage:
-    name, count = min(counts.items())
-    return damage_of("differs", f"{file.path.name} has {count:,} keys of {name} instead of {file.marks[name].keys:,}")
-
-
-class _Walk:
+class _RowWalk:
     """The position of a walk over the rows that a table has at its start."""
 
     def __init__(self, file: StateFile, table: str, name: str, only: str = "true") -> None:
@@ -103,13 +120,13 @@ class ChecksumFiller:
 
     def __init__(self, file: StateFile) -> None:
         self._file = file
-        self._walks: list[_Walk] = []
+        self._walks: list[_RowWalk] = []
 
     def step(self) -> bool:
         """Fill in some checksums in one transaction, and return whether more are left. Raises duckdb.Error."""
         file = self._file
         if file.may_lack_checksums and file.layout.has_checksums:
-            self._walks = [_Walk(file, table, name, "head_sum IS NULL") for name, table in _tables(file).items()]
+            self._walks = [_RowWalk(file, table, name, "head_sum IS NULL") for name, table in _tables(file).items()]
             file.may_lack_checksums = False
         self._walks = [walk for walk in self._walks if walk.has_more]
         if self._walks:
@@ -120,7 +137,7 @@ class ChecksumFiller:
                 raise
         return bool(self._walks)
 
-    def _fill(self, walk: _Walk, db: DuckDBPyConnection) -> None:
+    def _fill(self, walk: _RowWalk, db: DuckDBPyConnection) -> None:
         rows = walk.read(db, "value_sum", "head_sum IS NULL")
         if not len(rows):
             return
@@ -167,11 +184,11 @@ class FileChecker:
             self._fraction = (1 - ROWS_SHARE) * min(first / max(blocks.count, 1), 1)
         yield self._check_counts
         yield from _until_done(self._fill)
-        walks, sizes = list[_Walk](), list[int]()
+        walks, sizes = list[_RowWalk](), list[int]()
 
         def begin(name: str, table: str) -> None:
             sizes.append(file.do(lambda db: scalar(db, f"SELECT count(*) FROM {name}")))
-            walks.append(_Walk(file, table, name))
+            walks.append(_RowWalk(file, table, name))
 
         for name, table in _tables(file).items():
             yield partial(begin, name, table)
@@ -183,10 +200,10 @@ class FileChecker:
                     break  # not even the rowids can be read
 
     def _check_counts(self) -> None:
-        if counts := self._file.do(partial(miscounted, self._file)):
-            self._on_damage(count_damage(self._file, counts))
+        if damage := check_counts(self._file):
+            self._on_damage(damage)
 
-    def _check_rows(self, walk: _Walk, total: int, db: DuckDBPyConnection) -> None:
+    def _check_rows(self, walk: _RowWalk, total: int, db: DuckDBPyConnection) -> None:
         if not walk.has_more:  # its table was dropped since the last step
             return
         rows = walk.read(db, f"value_sum, {HAS_WRONG_HEAD[walk.table]} AS is_wrong")
@@ -215,9 +232,3 @@ def _until_done(step: Callable[[], bool]) -> Iterator[Callable[[], None]]:
 
     while goes_on:
         yield work
-
-
-def accept_counts(file: StateFile, counts: dict[str, int]) -> None:
-    """Store these numbers of keys in the watermarks. Raises duckdb.Error."""
-    marks = {name: replace(file.marks[name], keys=count) for name, count in counts.items()}
-    file.change(lambda _: LayoutChange(file.layout, marks))

@@ -58,7 +58,7 @@ from nodes.storage.state.purges import Eraser
 from nodes.storage.state.queries import Reader, clients_of, unreadable
 from nodes.storage.state.read_transactions import SqlReads
 from nodes.storage.state.retention import Retention
-from nodes.storage.state.scrub import ChecksumFiller, FileChecker, accept_counts, count_damage, miscounted, sum_records
+from nodes.storage.state.scrub import ChecksumFiller, FileChecker, check_counts, sum_records
 from nodes.storage.state.values import collect_large
 from nodes.storage.state.views import ScanRefused
 
@@ -216,14 +216,9 @@ class StateStore:
             return {id: clients_of(cursor, own) for id, own in scopes if not is_detached(id)}
 
     def check_counts(self) -> None:
-        """Note damage if a group has more or fewer records than its log has created. Raises DiskError.
-
-        The watermarks then take the numbers that are on disk. So an operator accepts the loss by deleting the note.
-        """
+        """Note damage if a group has more or fewer records than its log has created. Raises DiskError."""
         with opening_errors(self.path):
-            if counts := self._file.do(partial(miscounted, self._file)):
-                write_note(self.path.parent, count_damage(self._file, counts))
-                accept_counts(self._file, counts)
+            check_counts(self._file)
 
     # ---- the interface of the running store ----
 

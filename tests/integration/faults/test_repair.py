@@ -70,7 +70,7 @@ async def until_repaired(cluster: Cluster, *nodes: str) -> None:
 
 
 async def assert_values(cluster: Cluster) -> None:
-    found = {}
+    found: dict[str, str | None] = {}
     for at in range(0, len(VALUES), 200):
         ops = [{"op": "get", "key": key} for key in [*VALUES][at : at + 200]]
         found |= {own["key"]: own.get("value") for own in (await cluster.until_ok("batch", ops=ops))["results"]}
@@ -115,7 +115,6 @@ async def test_a_read_that_meets_damage_is_answered_by_another_member(cluster: C
     await cluster.admin("transfer", shard="s1", to="n1")
     async with cluster.client() as db:
         entry = await db.get("key-0100", timeout_s=60)
-    assert entry is not None
     assert entry.value == VALUES["key-0100"].encode()
     await until_repaired(cluster, "n1")
 
