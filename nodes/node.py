@@ -173,6 +173,7 @@ class NodeMachine(Context):
             self.membership,
             self.amnesia_guard,
             self.disk_watch,
+            self.damage_guard,
             self._scrubs,
             self.requests,
             self.suspicions,
@@ -587,7 +588,7 @@ class NodeMachine(Context):
             self.membership.on_map(map)
             self._handoffs.on_map(old, map)
             self.weights.on_map()
-            self.damage_guard.on_map(old, map)
+            self.damage_guard.follow_map()
             self._scrubs.follow_map()
         self._resize()
         self.limits.update()
@@ -710,6 +711,7 @@ class NodeMachine(Context):
         self.beat()
         self.suspicions.start()
         self.disk_watch.start()
+        self.damage_guard.follow_map()
         self._scrubs.follow_map()
 
     def leave(self, now_ns: int) -> None:

@@ -164,6 +164,7 @@ def _keeping_min_quorum(group: Group, members: Members, primary: str, map: Shard
 
     A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
     disk depends on that disk. So it shrinks below the minimum quorum only after a wait, and if others can refill it.
+    They cannot if all remaining members are damaged: the lost ones may have the only whole rows.
     """
     learners = tuple(m for m in group.learners if not view.is_missing(m))
     needed = _members_to_keep(group, map)
@@ -174,7 +175,7 @@ def _keeping_min_quorum(group: Group, members: Members, primary: str, map: Shard
     if len(members) + len(recalled) >= needed:
         return Roles((*members, *recalled), primary, tuple(m for m in learners if m not in recalled))
     spares = spares_beside({m.node for m in members} | _unheard(map, view), map, view)
-    can_refill = len(members) + len(spares) >= needed
+    can_refill = len(members) + len(spares) >= needed and not all(m.node in view.damaged for m in members)
     has_waited = group.id in view.work.delays.sustained("below quorum")
     return Roles(members, primary, learners) if can_refill and has_waited else None
 

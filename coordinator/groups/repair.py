@@ -86,6 +86,8 @@ def _obstacle(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> str:
         is_concerned = id in group.all_nodes or beat.report(group.id) or repair.damage.kind == "unusable"
         if is_concerned and not _can_spare(id, group, view):
             return f"group {group.id} would be left without a majority of its replicas"
+        if is_concerned and map.is_disputed(group.id) and not repair.keeps_files:
+            return f"the replicas of group {group.id} differ, and its own may be the right one"
         if group.primary == id and not view.settings.auto_failover:
             return "auto_failover is off"
     return ""

@@ -36,7 +36,7 @@ SHARDS_MAX = 10
 def with_scrubs(map: ShardMap, view: ClusterView) -> ShardMap:
     """Begin a scrub that is due, record the results of comparisons, and end a scrub that has them all."""
     scrub, interval_ms = map.scrub or Scrub(), view.settings.scrub_interval_s * 1000
-    is_due = view.scrubs.may_begin and 0 < interval_ms <= view.now_ms - scrub.began_ms
+    is_due = view.scrubs.may_begin and 0 < interval_ms <= abs(view.now_ms - scrub.began_ms)  # a clock was ahead
     if is_due and not scrub.is_running and map.format >= CHECKSUM_FORMAT and map.groups:
         return with_new_scrub(map, view, is_urgent=False)
     if map.scrub is None:
@@ -99,8 +99,11 @@ class _Comparison:
     deadline_ns: int = 0
     sums: dict[str, dict[int, tuple[int, int, bytes | None]]] = field(default_factory=dict)
     """Node -> bucket -> (records, digest, token), in this round."""
-    outvoted: set[str] = field(default_factory=set)
-    is_disputed: bool = False
+    minorities: dict[bytes | None, set[str]] = field(default_factory=dict)
+    """Token -> the members that were outvoted in any of its buckets, or all if one had no majority.
+
+    None stands for the keys that were not named.
+    """
     findings: list[ScrubFinding] = field(default_factory=list)
 
 
@@ -208,13 +211,11 @@ class Comparisons:
         # Two members may be wrong in different records of a bucket. So those without a majority are divided first.
         for bucket, minority in sorted(minorities.items(), key=lambda item: item[1] is not None):
             tokens = {token for count, _, token in votes[bucket].values() if count}
-            if None in tokens and depth < DEPTH_MAX and len(parents) < BUCKETS_MAX:
+            if (None in tokens or len(tokens) > 1) and depth < DEPTH_MAX and len(parents) < BUCKETS_MAX:
                 parents.append(bucket)
                 continue
-            comparison.outvoted.update(minority or ())
-            comparison.is_disputed |= minority is None
-            for token in sorted(filter(None, tokens)):
-                self._note(comparison, token, "outvoted" if minority else "disputed", minority or sorted(sums))
+            for token in sorted(tokens, key=lambda token: token or b""):
+                comparison.minorities.setdefault(token, set()).update(minority or sums)
         if parents:
             comparison.wanted = SumsWanted(depth + 1, parents)
             self._begin_round(comparison)
@@ -225,8 +226,11 @@ class Comparisons:
         """Return the members that a majority outvotes, or None if there is no majority.
 
         A copy has the faults of its source. So a member that has not agreed in an earlier comparison cannot help to
-        outvote one that has.
+        outvote one that has. And members that are known to differ have no say against the others.
         """
+        trusted = {vote for node, vote in votes.items() if self._view.damaged.get(node) != "differs"}
+        if len(trusted) == 1:
+            return sorted(node for node, vote in votes.items() if vote not in trusted)
         [(winner, count)] = Counter(votes.values()).most_common(1)
         minority = sorted(node for node, vote in votes.items() if vote != winner)
         last = self._last_result(group)
@@ -245,17 +249,34 @@ class Comparisons:
         keyspace = next((name for name, known in map.keyspaces.items() if token.startswith(known.prefix)), "")
         shard = map.shard_at(keyspace, token[PREFIX_BYTES:])
         finding = ScrubFinding(comparison.group.id, keyspace, shard.id if shard else "", key_in(token), problem, nodes)
-        if finding not in comparison.findings:  # a record and its outdated version are in different buckets
+        if finding not in comparison.findings:  # a record and its history have the same token
             comparison.findings.append(finding)
+
+    def _verdict(self, comparison: _Comparison) -> tuple[set[str], bool]:
+        """Return the outvoted members, and whether a key has no majority. Nobody is outvoted in that case.
+
+        Each version of a key has its own bucket, in which "absent" may win. So the same majority has to win them all.
+        """
+        known = {node for node, kind in self._view.damaged.items() if kind == "differs"}
+        unnamed, outvoted, is_disputed = comparison.minorities.get(None, set()), set[str](), False
+        for token, nodes in comparison.minorities.items():
+            losers = nodes | unnamed
+            has_majority = losers <= known or 2 * len(losers) < len(comparison.group.members)
+            outvoted, is_disputed = outvoted | nodes, is_disputed or not has_majority
+            if token is not None and has_majority:
+                self._note(comparison, token, "outvoted", sorted(nodes))
+            elif token is not None:
+                self._note(comparison, token, "disputed", sorted(comparison.sums))
+        return set() if is_disputed else outvoted, is_disputed
 
     def _finish(self, comparison: _Comparison) -> None:
         group, view, self._running = comparison.group, self._view, None
-        result, outvoted = self._last_result(group), comparison.outvoted
+        result, (outvoted, is_disputed) = self._last_result(group), self._verdict(comparison)
         if result.number != comparison.number or not result.checked_ms:
             result = GroupScrub(comparison.number, view.now_ms)
         members = _incarnations(group)
         damaged = outvoted | (members.keys() & view.damaged.keys())
-        if comparison.is_disputed:  # the dispute must not be decided by a second try
+        if is_disputed:  # the dispute must not be decided by a second try
             last = self._last_result(group)
             agreed = {id for id in last.agreed if last.members[id] == members.get(id)} - damaged
         else:
@@ -268,12 +289,12 @@ class Comparisons:
             members=members,
             agreed=tuple(sorted(agreed)),
             outvoted=tuple(sorted(outvoted)),
-            is_disputed=comparison.is_disputed,
+            is_disputed=is_disputed,
         )
         before = view.scrubs.findings if view.scrubs.number == comparison.number else []
         view.scrubs.number, view.scrubs.findings = comparison.number, [*before, *comparison.findings][:FINDINGS_MAX]
-        if outvoted or comparison.is_disputed:
-            verdict = "there is no majority" if comparison.is_disputed else f"{', '.join(sorted(outvoted))} is outvoted"
+        if outvoted or is_disputed:
+            verdict = "there is no majority" if is_disputed else f"{', '.join(sorted(outvoted))} is outvoted"
             self._context.effects.warn(f"the replicas of group {group.id} differ: {verdict}; see `bus-kv doctor`")
 
 

@@ -159,6 +159,8 @@ def _is_steady(group: Group, map: ShardMap, view: ClusterView) -> bool:
         return False
     if len(group.members) > group.factor or not all(view.is_up(m) for m in group.members):
         return False
+    if any(view.damaged.get(m.node) == "differs" for m in group.members):
+        return False  # it would hand over a wrong number of keys, by which a merged snapshot is checked
     staying = [node for node in map.nodes_of(group) if node.state is NodeState.UP]
     has_spare = any(roles.can_take(id, map, view) and not group.member(id) for id in map.nodes)
     return len(staying) == group.factor or not has_spare or roles.awaits_shards(group, map)

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from bus_kv.core.disk import DeleteOldFiles, NoteDamage
 from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Halt
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.shard_map import Member, ShardMap
-from nodes.context import Context
+from nodes.context import TimedComponent
 from nodes.replica import Replicas
 
 
@@ -21,8 +23,7 @@ def may_reset(own: Member, map: ShardMap) -> bool:
 
 
 @dataclass(eq=False)
-class DamageGuard:
-    _node: Context
+class DamageGuard(TimedComponent):
     _effects: Effects
     _replicas: Replicas
     _send_heartbeat: Callable[[], None]
@@ -46,24 +47,39 @@ class DamageGuard:
             self._replicas.stop_serving()
         self._send_heartbeat()
 
-    def on_map(self, old: ShardMap, new: ShardMap) -> None:
-        """Any client can publish a change of the map. So only the stored map makes this node act."""
-        id = self._node.config.id
-        if self._outvoted_in(new) or old.repairs.get(id) != new.repairs.get(id):
-            self._node.fetch_map()
+    def follow_map(self) -> None:
+        """Any client can publish a change of the map. So only the stored map makes this node act.
+
+        A read of it may fail or be outdated, so it is repeated for as long as the local map asks for anything.
+        """
+        node, map = self._node, self._node.map
+        if self._outvoted_in(map) or self._is_told_to_reset(map) or self._files_to_delete(map):
+            node.fetch_map()
+            self.timers.start("again", node.now_ns + node.knobs.store_timeout_ms * MILLISECOND_NS, self.follow_map)
 
     def on_stored(self, map: ShardMap) -> None:
-        own, repair = self._node.config.member, map.repairs.get(self._node.config.id)
         if map.map_version < self._node.map.map_version:
             return
         if group := self._outvoted_in(map):
             self.report(Damage("differs", f"its records of group {group} differ from those of the other members"))
-        if self.damage and may_reset(own, map) and not self.is_reset:
+        # The reply may be late, and a group may have recalled this disk since.
+        is_recalled = any(replica.log.promised[EPOCH] > map.last_epoch for replica in self._replicas.values())
+        if self._is_told_to_reset(map) and not is_recalled:
             self.is_reset = True
             self._effects.append(Halt(0, "reset"))
-        if repair and repair.step == "repaired" and not repair.keeps_files and repair.incarnation != self._deleted:
-            self._deleted = repair.incarnation
-            self._effects.append(DeleteOldFiles(repair.incarnation))
+        if incarnation := self._files_to_delete(map):
+            self._deleted = incarnation
+            self._effects.append(DeleteOldFiles(incarnation))
+
+    def _is_told_to_reset(self, map: ShardMap) -> bool:
+        return self.damage is not None and not self.is_reset and may_reset(self._node.config.member, map)
+
+    def _files_to_delete(self, map: ShardMap) -> str:
+        """Return the incarnation whose old files are no longer needed, or ""."""
+        repair = map.repairs.get(self._node.config.id)
+        if repair is None or repair.step != "repaired" or repair.keeps_files or repair.incarnation == self._deleted:
+            return ""
+        return repair.incarnation
 
     def _outvoted_in(self, map: ShardMap) -> str:
         """Return a group in whose last comparison this disk was outvoted, unless that is no news."""

@@ -166,7 +166,7 @@ class Move(Stage):
         last = self.request("put", key="a", value="")["version"][1]
         logs = [node.disk.entries for node in cluster.nodes if node.disk]
         for i in range(500):
-            if all(row.last > last for log in logs for row in log["g1"]):
+            if all(row.last > last for log in logs for row in log.get("g1", ())):
                 return
             self.request("put", key=f"a{i % 20}", value="")
             self.rest(50)

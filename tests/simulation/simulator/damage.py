@@ -30,9 +30,8 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.state import Group
     from tests.simulation.simulator.world import World
 
-UNREADABLE_KINDS = ("value", "head", "history")
-SHARED_KINDS = (*UNREADABLE_KINDS, "missing")
-SINGLE_KINDS = ("returned", "outdated", "unusable")
+SHARED_KINDS = ("value", "head", "history", "missing")
+SINGLE_KINDS = ("returned", "sum", "unusable")
 SCRUB_PAUSE_NS = 60 * MILLISECOND_NS
 
 
@@ -47,6 +46,7 @@ def for_damage(shape: Shape, world: World) -> Shape:
     nodes, random = max(shape.nodes, 3 + shape.joining), world.random("damage's shape")
     factor = random.choice([3, 5]) if nodes - shape.joining >= 5 else 3
     knobs = replace(shape.knobs, replication_factor=factor, min_copies=0, repair_pause_s=1 / shape.haste)
+    knobs = replace(knobs, refill_wait_s=12 / shape.haste)  # a single member may have damage that nobody knows of
     kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget")] or ["crash"]
     safety_ns = max(shape.safety_ns, 6 * SECOND_NS // shape.haste)
     return replace(shape, nodes=nodes, knobs=knobs, kinds=kinds, safety_ns=safety_ns, has_damage=True)
@@ -136,6 +136,7 @@ class Damages:
         harmed = {other.incarnation for other in disks if other.is_harmed}
         used = {m.incarnation for g in map.groups.values() for m in (*g.members, *(g.served or g).members)}
         is_whole = used <= {other.incarnation for other in disks} and self._faults.can_spare(disk)
+        is_whole = is_whole and all(len((g.served or g).members) > 1 for g in map.groups.values())
         is_allowed = not harmed if kind in SINGLE_KINDS else self._single not in harmed
         if not (node.alive and is_whole and is_allowed and map.format >= CHECKSUM_FORMAT):
             return
@@ -165,8 +166,7 @@ class Damages:
     def damage(self, node: Process, kind: str, key: bytes) -> None:
         """Damage the row of a token.
 
-        "returned" brings back its first version. "outdated" changes only its write time, so that nothing but a
-        comparison can tell.
+        "returned" brings back its first version, also of a deleted key. Only a comparison notices "sum".
         """
         assert node.disk is not None
         self._world.note(node.name, f"gets damage: {kind} {key!r}")
@@ -225,14 +225,10 @@ def _damage_row(group: Group, kind: str, key: bytes) -> None:
     elif kind == "returned" and history:
         epoch, seq, _, _, value, *_, time_ms, _, ends_ms = history[0]
         group.rows[key] = 0, (value, epoch, seq, ends_ms, time_ms)
+    elif kind == "missing":
+        group.rows.pop(key, None)
     elif key in group.rows:
-        position, record = group.rows[key]
-        if kind == "missing":
-            del group.rows[key]
-        elif kind == "outdated":
-            group.rows[key] = position, (*record[:4], 1)
-        else:
-            (group.bad_heads if kind == "head" else group.bad_values).add(record[1:3])
+        {"value": group.bad_values, "head": group.bad_heads, "sum": group.bad_sums}[kind].add(group.rows[key][1][1:3])
 
 
 class _Unusable(Process):

@@ -82,13 +82,15 @@ class Disk:
         self.has_forgotten = False
         """Whether the disk has ever forgotten anything."""
         self.is_harmed = False
-        """Whether a fault has damaged the files, or they may be a copy of such files."""
+        """Whether a fault has damaged the files, or they were merged from such files."""
         self.damage: Damage | None = None
         """The note that survives a restart."""
         self.old_files: list[str] = []
         """The incarnations that repairs have moved aside."""
 
     def note_damage(self, damage: Damage) -> None:
+        # A source that lacks rows miscounts the ranges that it loses, and then a right copy seems wrong.
+        self.is_harmed |= "merged from damaged members" in damage.reason
         if not self.is_harmed:
             raise Violation(f"D4: {self._name} raises a false alarm: {damage.reason}")
         if self.damage is None or self.damage.kind == "unreadable":

@@ -299,6 +299,8 @@ def _check_member(cluster: Cluster, node: str, group: str, replay: Replay) -> No
     assert replica is not None
     checkers.check_same_entries(replay.rows, disk.entries.get(group, []), replica)
     state = disk.state.group(group)
+    if wrong := state.wrong_keys() + ([] if cluster.map().is_disputed(group) else state.differing_keys()):
+        raise Violation(f"liveness: {node} keeps its damage in {wrong}")
     committed = [op for op in replay.log if op.seq <= replica.log.applied_seq]
     checkers.check_state(committed, state, replica.log.whole_seq)
     checkers.check_table(committed, replica.store.table, state, replay.ranges, replica.log.tail.base)

@@ -100,6 +100,8 @@ class Group:
         self.bad_heads: set[tuple[int, int]] = set()
         self.bad_history: set[tuple[int, int]] = set()
         """The versions whose value, whole record or row in the oplog cannot be read."""
+        self.bad_sums: set[tuple[int, int]] = set()
+        """The versions that differ only for a comparison. No client sees that, and no snapshot spreads it."""
         self._loading = ALL_TOKENS
         self._walk: tuple[int, Ranges, dict[bytes, Record]] = (1, Ranges(), {})
 
@@ -125,7 +127,7 @@ class Group:
         """Sum the stored checksums, which damage to a row leaves as they are."""
         shift, sums = 31 - BUCKET_BITS * (wanted.depth + 1), dict[int, "BucketSum"]()
         for key, (_, (value, *rest)) in self.rows.items():
-            head = crc32(repr((key, len(value), rest)).encode()) >> 1
+            head = crc32(repr((key, len(value), rest, (rest[0], rest[1]) in self.bad_sums)).encode()) >> 1
             if (bucket := head >> shift) >> BUCKET_BITS in wanted.parents:
                 _, count, digest, _ = sums.get(bucket, (bucket, 0, 0, None))
                 token = key if wanted.depth and not count else None
@@ -140,6 +142,9 @@ class Group:
         """Return the keys that have a row which cannot be read."""
         wrong = self._keys_of(self.bad_values | self.bad_heads, self.rows)
         return wrong + [row[3] for row in self.oplog if row[:2] in self.bad_history]
+
+    def differing_keys(self) -> list[bytes]:
+        return self._keys_of(self.bad_sums, self.rows)
 
     def _keys_of(self, versions: set[tuple[int, int]], keys: Iterable[bytes]) -> list[bytes]:
         return [key for key in keys if key in self.rows and self.rows[key][1][1:3] in versions] if versions else []
@@ -179,6 +184,7 @@ class Group:
     def _add(self, other: Group) -> None:
         self._add_rows(other.rows.items())
         self.bad_values |= other.bad_values
+        self.bad_sums |= other.bad_sums
         self.bad_heads |= other.bad_heads
         self.bad_history |= other.bad_history
         self.oplog += other.oplog
@@ -352,6 +358,8 @@ class Group:
         page = [key for key in sorted(self.rows) if key > after][:2]
         if bad := self._keys_of({v for v in self.bad_values | self.bad_heads if v <= last}, page):
             page = page[: page.index(bad[0])]
+        if not (page or bad or query.cursor) and self.is_miscounted:  # a real snapshot always begins with records
+            return StateChunk("kv", b"", cursor)
         if page:
             rows = [(key, self.rows[key]) for key in page if self.rows[key][1][1:3] <= last]
             return StateChunk("kv", pickle.dumps(rows), ("kv", 0, 1, [page[-1]]))
@@ -460,12 +468,9 @@ class State:
         self._world.after(took_ns, look)
 
     def check_counts(self) -> None:
-        """Note a wrong number of keys at a start, and accept it, as `StateStore.check_counts` does."""
+        """Note a wrong number of keys at a start, as `StateStore.check_counts` does."""
         if damage := self._miscount():
             self._disk.note_damage(damage)
-            for group in self.groups.values():
-                group.mark = replace(group.mark, keys=len(group.rows)) if group.is_miscounted else group.mark
-            self.put_back(None)
 
     def _miscount(self) -> Damage | None:
         names = [name for name, group in self.groups.items() if group.is_miscounted]
