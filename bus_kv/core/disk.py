@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Typ
 from msgspec import Struct
 
 from bus_kv.protocol.amnesia import AmnesiaByGroup
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
@@ -486,6 +487,8 @@ class Sql(DiskQuery[list[bytes]]):
     spent_ms: int = 0
     """The part of the timeout that earlier attempts have used."""
     parameters: Parameters = field(default_factory=list)
+    format: int = FORMAT
+    """That of the cluster, which decides the columns of the views."""
 
 
 @dataclass(slots=True)

@@ -57,6 +57,8 @@ DATA_VIEWS = {
     },
 }
 """The views of the data, with the type of each column. nodes/storage computes their rows."""
+FORMAT_3_COLUMNS = {"kv": "time", "oplog": "expires_at"}
+"""The views lack these until `bus-kv upgrade finish`, because a node of release 0.3.0 would refuse the scan."""
 CLUSTER_VIEWS = {
     "shards": {
         "keyspace": "VARCHAR",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from types import SimpleNamespace
 from typing import Any, TypeAlias
@@ -35,13 +35,18 @@ def connect(views: Mapping[str, Mapping[str, str]], read: ReadView, **config: An
     db = duckdb.connect(":memory:", config=config | SANDBOX)
     for name, columns in views.items():
         db.register(f"{name}_rows", _View(name, columns, read))
-        db.execute(f"CREATE VIEW {name} AS SELECT {', '.join(columns)} FROM {name}_rows")
+        show_columns(db, name, columns)
     # The times in the views are UTC. DuckDB would compare them with now() in the zone of this machine.
     db.execute("SET TimeZone = 'UTC'")
     db.execute("SET enable_progress_bar = false")
     db.execute("SET enable_external_access = false")
     db.execute("SET lock_configuration = true")
     return db
+
+
+def show_columns(db: duckdb.DuckDBPyConnection, view: str, columns: Iterable[str]) -> None:
+    """Limit a view to some of the columns that `connect` has got for it."""
+    db.execute(f"CREATE OR REPLACE VIEW {view} AS SELECT {', '.join(columns)} FROM {view}_rows")
 
 
 class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""A node's side of a repair: it reports damage, and gives up its files when the stored map says so (D2, D3)."""
+"""A node's side of a repair: it reports damage, and gives up its files when the stored map says so (X2, X3)."""
 
 from __future__ import annotations
 

@@ -157,6 +157,7 @@ class SqlGateway(TimedComponent):
             timeout_ms=knobs.sql_timeout_ms,
             spent_ms=self._spent_ms(query),
             parameters=request.parameters,
+            format=node.map.format,
         )
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
         self._disk.query(sql, lambda pages: self._on_ended(attempt, pages))

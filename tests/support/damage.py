@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from bus_kv.client.client import Client
+    from bus_kv.protocol.admin_replies import ScrubStatus
+
 WAL = f"{LOG_NAME}-wal"
 HEADER_BYTES, PAGE_BYTES, FRAME_BYTES = 32, 4096, 24 + 4096
 
@@ -80,3 +83,16 @@ async def until_reason(cluster: Cluster, text: str) -> None:
         return any(text in reason for reason in (await cluster.until_ok("health"))["reasons"])
 
     await until(is_named)
+
+
+async def scrub(db: Client) -> ScrubStatus:
+    """Run a scrub to its end."""
+    status = await db.scrub()
+
+    async def has_ended() -> bool:
+        nonlocal status
+        status = await db.scrub(begin=False)
+        return not status.scrub.is_running
+
+    await until(has_ended)
+    return status

@@ -34,10 +34,11 @@ from bus_kv.core.disk import Sql
 from bus_kv.errors import BusKVError, SqlFailed, SqlRefused
 from bus_kv.knobs import SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS, Condition
+from bus_kv.protocol.format import FORMAT
+from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS, FORMAT_3_COLUMNS, Condition
 from bus_kv.sql.check import check
 from bus_kv.sql.result import ERRORS, as_failure
-from bus_kv.sql.views import connect
+from bus_kv.sql.views import connect, show_columns
 from nodes.storage.sandbox.limits import out_of_memory
 from nodes.storage.sandbox.pages import pages
 
@@ -83,12 +84,16 @@ def _serve(db: DuckDBPyConnection, node: _Node, memory_bytes: int) -> None:
     limit = initial_bytes + memory_bytes
     resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    has_grown = False
+    has_grown, format = False, FORMAT
     while not has_grown:
         fields = decode_cbor(node.connection.recv_bytes())
         left_s = (fields.pop("deadline_ns") - time.monotonic_ns()) / SECOND_NS
         signal.setitimer(signal.ITIMER_REAL, max(left_s, 1e-6))
-        error = _run_query(db, node, Sql(**fields))
+        if (sql := Sql(**fields)).format != format:
+            format = sql.format
+            for view, added in FORMAT_3_COLUMNS.items():
+                show_columns(db, view, [name for name in VIEWS[view] if format >= 3 or name != added])
+        error = _run_query(db, node, sql)
         has_grown = _data_bytes() > initial_bytes + KEPT_BYTES
         node.connection.send_bytes(encode_cbor({"is_last": has_grown, "error": error and error.to_body()}))
         signal.setitimer(signal.ITIMER_REAL, 0)

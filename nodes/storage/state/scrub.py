@@ -6,6 +6,7 @@ sum is that of a watermark. The same walk over the rows gives those of format 2 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -35,6 +36,8 @@ WRONG_KEYS_MAX = 100
 ROWS_SHARE = 0.8
 """Share of the rows in the progress of a check. The blocks have the rest."""
 _IS_NOTED = "FROM state.meta WHERE name = 'miscounted'"
+
+log = logging.getLogger("bus_kv.state")
 
 
 def sum_records(db: DuckDBPyConnection, scope: Scope, wanted: SumsWanted) -> list[BucketSum] | None:
@@ -121,6 +124,7 @@ class ChecksumFiller:
     def __init__(self, file: StateFile) -> None:
         self._file = file
         self._walks: list[_RowWalk] = []
+        self._filled = 0
 
     def step(self) -> bool:
         """Fill in some checksums in one transaction, and return whether more are left. Raises duckdb.Error."""
@@ -135,6 +139,9 @@ class ChecksumFiller:
             except duckdb.Error:
                 file.may_lack_checksums = True
                 raise
+        elif self._filled:
+            log.info("%d rows of format 2 have got their checksums", self._filled)
+            self._filled = 0
         return bool(self._walks)
 
     def _fill(self, walk: _RowWalk, db: DuckDBPyConnection) -> None:
@@ -146,6 +153,7 @@ class ChecksumFiller:
             f"UPDATE {walk.name} SET value_sum = crc, head_sum = {HEAD_SUM[walk.table]} FROM sums "
             f"WHERE rowid = place AND rowid >= {rows['place'][0].as_py()} AND rowid < {walk.start}"
         )
+        self._filled += len(rows)
 
 
 class FileChecker:

@@ -7,12 +7,10 @@ from typing import Any
 
 import pytest
 
-from bus_kv.protocol.admin_replies import ScrubStatus
-from bus_kv.protocol.codec import shaped
 from nodes.storage.log import LOG_NAME
 from nodes.storage.state.file import STATE_NAME
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.damage import edit_state, flip_value, until_reason
+from tests.support.damage import edit_state, flip_value, scrub, until_reason
 from tests.support.recorded import entries_in_log
 from tests.support.replicas import until_flushed
 
@@ -42,24 +40,12 @@ def row(key: str) -> str:
     return f"key[5:] = '{key}'::BLOB"
 
 
-async def scrub(cluster: Cluster) -> ScrubStatus:
-    status = shaped(await cluster.admin("scrub", begin=True), ScrubStatus)
-
-    async def has_ended() -> bool:
-        nonlocal status
-        status = shaped(await cluster.admin("scrub"), ScrubStatus)
-        return not status.scrub.is_running
-
-    await until(has_ended)
-    return status
-
-
 async def until_repaired(cluster: Cluster, *nodes: str) -> None:
     """Wait for the repairs, and check that each node then has all values."""
 
     async def are_repaired() -> bool:
-        repairs = shaped(await cluster.admin("scrub"), ScrubStatus).repairs
-        return all(node in repairs and repairs[node].step == "repaired" for node in nodes)
+        repairs = (await cluster.admin("scrub"))["repairs"]
+        return all(node in repairs and repairs[node]["step"] == "repaired" for node in nodes)
 
     await until(are_repaired)
     await cluster.until_health_is_ok()
@@ -132,10 +118,12 @@ async def test_an_older_row_that_has_returned_is_outvoted(cluster: Cluster) -> N
     edit_state(state, f"DELETE FROM kv_1 WHERE {row('key-0007')}", "INSERT INTO kv_1 FROM older")
     cluster.start_node("n2")
     await cluster.until_members(*NODES)
-    [found] = (await scrub(cluster)).findings
+    async with cluster.client() as db:
+        [found] = (await scrub(db)).findings
     assert (found.shard, found.key, found.problem, found.nodes) == ("s1", b"key-0007", "outvoted", ["n2"])
     await until_repaired(cluster, "n2")
-    assert (await scrub(cluster)).findings == []
+    async with cluster.client() as db:
+        assert (await scrub(db)).findings == []
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import pytest
 
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from tests.support.command import DEADLINE_S, environment
+from tests.support.damage import scrub
 from tests.support.releases import OLDEST, MixedCluster, Release, isolated_environment, previous  # noqa: F401
 
 if TYPE_CHECKING:
@@ -140,6 +141,8 @@ async def test_a_rolling_upgrade_fails_no_write_and_loses_none(
         assert (await cluster.bus.ok("map"))["format"] == FORMAT
         await check()
         if previous.format < FORMAT:
+            await _old_rows_get_their_checksums(cluster)
+            await check()
             await _the_old_release_is_refused(cluster)
             await check()
         await cluster.until_doctor_passes()
@@ -156,6 +159,16 @@ async def _form(cluster: MixedCluster) -> None:
     await cluster.until_ok("admin.create_shard", shard="s2", group="g2", start="b", end="m")
     await cluster.until_ok("admin.create_shard", shard="s3", group="g2", start="m")
     await cluster.wait_formed()
+
+
+async def _old_rows_get_their_checksums(cluster: MixedCluster) -> None:
+    """No scrub is needed for that, and the first one finds the replicas equal."""
+    for node in NODES:
+        await cluster.until_logged(node, "rows of format 2 have got their checksums")
+    async with cluster.client() as db:
+        status = await scrub(db)
+    assert (status.findings, status.repairs) == ([], {})
+    assert [result.agreed for result in status.scrub.groups.values()] == [NODES, NODES]
 
 
 async def _finish_is_refused(cluster: MixedCluster, culprit: str) -> None:

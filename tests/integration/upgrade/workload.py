@@ -72,6 +72,7 @@ class Workload:
         wanted = f"decode(key) LIKE 'k/{self.name}/%' OR key IN ('{first}', '{last}')"
         while True:
             try:
+                await self.db.sql("SELECT * FROM kv, oplog LIMIT 1")  # both releases have all columns of the views
                 return int((await self.db.sql(f"SELECT count(*) FROM kv WHERE {wanted}")).rows[0][0])
             except bus_kv.BusKVError as error:
                 if not error.retriable:
