@@ -1,4 +1,4 @@
-"""Damaged files, scrubs and repairs (D1-D6). The times are simulated."""
+"""Damaged files, scrubs and repairs (X1-X6). The times are simulated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scrubs that run all the time (D4), and damage to the files of nodes with its repair (D2, D3, D6).
+"""Scrubs that run all the time (X4), and damage to the files of nodes with its repair (X2, X3, X6).
 
 Damage strikes only where every row stays whole on some member. Any number of nodes may have rows that cannot be read
 or are missing, each in other keys. The other kinds leave a single node damaged.
@@ -47,6 +47,7 @@ def for_damage(shape: Shape, world: World) -> Shape:
     factor = random.choice([3, 5]) if nodes - shape.joining >= 5 else 3
     knobs = replace(shape.knobs, replication_factor=factor, min_copies=0, repair_pause_s=1 / shape.haste)
     knobs = replace(knobs, refill_wait_s=12 / shape.haste)  # a single member may have damage that nobody knows of
+    knobs = replace(knobs, starts_in_oldest_format=knobs.starts_in_oldest_format and world.seed % 4 == 0)
     kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget")] or ["crash"]
     safety_ns = max(shape.safety_ns, 6 * SECOND_NS // shape.haste)
     return replace(shape, nodes=nodes, knobs=knobs, kinds=kinds, safety_ns=safety_ns, has_damage=True)
@@ -88,7 +89,7 @@ class Scrubs:
             self._seen[process.name, id] = result
             is_unfounded = result.is_disputed and harmed.isdisjoint(result.members.values())
             if is_unfounded or any(result.members[node] not in harmed for node in result.outvoted):
-                raise Violation(f"D4: the comparison of {id} raises a false alarm: {result}")
+                raise Violation(f"X4: the comparison of {id} raises a false alarm: {result}")
 
     def complete(self, end_ns: int) -> None:
         """Wait for a scrub that begins after healing. It finds the damage that no read has met."""
@@ -110,8 +111,8 @@ class Damages:
         self._random = cluster.world.random("damage")
         self.resets: list[str] = []
         """The nodes that have given up their files, in order."""
-        self._keys: dict[bytes, str] = {}
-        """Token -> the incarnation on which it was damaged last."""
+        self._places: dict[bytes | str, str] = {}
+        """A token, or the history, which is copied as one chunk -> the incarnation on which it was damaged last."""
         self._single = ""
         """The incarnation that has to stay the only damaged one."""
         for node in cluster.nodes:
@@ -146,9 +147,10 @@ class Damages:
             return
         if kind in ("missing", "returned"):  # no client may see these, so the count at the start has to find them
             self._faults.crash(node)
-        if keys := [key for key in self._candidates(node, kind) if self._keys.get(key) not in harmed]:
+        places = {key: kind if kind == "history" else key for key in self._candidates(node, kind)}
+        if keys := [key for key, place in places.items() if self._places.get(place) not in harmed]:
             key = self._random.choice(keys)
-            self._keys[key] = disk.incarnation
+            self._places[places[key]] = disk.incarnation
             self._single = disk.incarnation if kind in SINGLE_KINDS else self._single
             self.damage(node, kind, key)
 
@@ -209,13 +211,13 @@ class Damages:
         map = self._cluster.map()
         repair = map.repairs.get(own.node)
         if repair is None or repair.incarnation != own.incarnation or "resetting" not in repair.times_ms:
-            raise Violation(f"D2: {own.node} gives up its files, and the map has {repair}")
+            raise Violation(f"X2: {own.node} gives up its files, and the map has {repair}")
         for group in map.groups.values():
             members = (group.served or group).members
             if own in members or (group.id in groups and len(members) < majority(group.factor)):
-                raise Violation(f"D2: {own.node} gives up its files, and group {group.id} needs them")
+                raise Violation(f"X2: {own.node} gives up its files, and group {group.id} needs them")
         if sum(other.step == "resetting" for other in map.repairs.values()) > 1:
-            raise Violation(f"D3: several nodes give up their files at once: {map.repairs}")
+            raise Violation(f"X3: several nodes give up their files at once: {map.repairs}")
 
 
 def _damage_row(group: Group, kind: str, key: bytes) -> None:

@@ -92,7 +92,7 @@ class Disk:
         # A source that lacks rows miscounts the ranges that it loses, and then a right copy seems wrong.
         self.is_harmed |= "merged from damaged members" in damage.reason
         if not self.is_harmed:
-            raise Violation(f"D4: {self._name} raises a false alarm: {damage.reason}")
+            raise Violation(f"X4: {self._name} raises a false alarm: {damage.reason}")
         if self.damage is None or self.damage.kind == "unreadable":
             self.damage = damage
 

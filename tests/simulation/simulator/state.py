@@ -1,6 +1,6 @@
 """The simulated state on disk. A flush is atomic, and a query sees some moment before its reply.
 
-A damaged row keeps its contents here, and every read of it fails, as it would for a wrong checksum (D1).
+A damaged row keeps its contents here, and every read of it fails, as it would for a wrong checksum (X1).
 """
 
 from __future__ import annotations
