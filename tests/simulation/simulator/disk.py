@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bus_kv.core.disk import DiscardedRead, LogPage, Trim, Truncation, Watermark
+from bus_kv.core.disk import CheckFiles, DeleteOldFiles, DiscardedRead, LogPage, NoteDamage, Trim, Truncation, Watermark
 from bus_kv.core.machine import AppendCompleted, AppendStalled
 from bus_kv.protocol.amnesia import AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.entry import decode_entry
@@ -87,6 +87,14 @@ class Disk:
         """The note that survives a restart."""
         self.old_files: list[str] = []
         """The incarnations that repairs have moved aside."""
+
+    def attend(self, effect: CheckFiles | NoteDamage | DeleteOldFiles) -> None:
+        if isinstance(effect, CheckFiles):
+            self.state.check(effect)
+        elif isinstance(effect, NoteDamage):
+            self.note_damage(effect.damage)
+        elif effect.incarnation in self.old_files:
+            self.old_files.remove(effect.incarnation)
 
     def note_damage(self, damage: Damage) -> None:
         # A source that lacks rows miscounts the ranges that it loses, and then a right copy seems wrong.

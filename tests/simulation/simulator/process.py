@@ -296,15 +296,9 @@ class Process:
             case LogRead() | DiscardedRead() | Trim():
                 assert self.disk is not None
                 self.disk.do(effect)
-            case CheckFiles():
+            case CheckFiles() | NoteDamage() | DeleteOldFiles():
                 assert self.disk is not None
-                self.disk.state.check(effect)
-            case NoteDamage(damage):
-                assert self.disk is not None
-                self.disk.note_damage(damage)
-            case DeleteOldFiles(incarnation):
-                assert self.disk is not None
-                self.disk.old_files = [old for old in self.disk.old_files if old != incarnation]
+                self.disk.attend(effect)
             case Warn(message):
                 if "message was dropped" in message:
                     raise Violation(f"{self.name} does not understand the others: {message}")
