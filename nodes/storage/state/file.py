@@ -39,6 +39,7 @@ from bus_kv.protocol.sql import SANDBOX
 from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.damage import DamagedFiles, DiskError, DiskFull
 from nodes.storage.schema import HISTORY, KV_COLUMNS, LISTED_SEGMENT, SAMPLE_HASH, SCHEMA, blob, quoted, scalar, within
+from nodes.storage.state.blocks import BLOCK_BYTES, HEADERS_BYTES, Blocks, MisplacedBlock, block_offset
 from nodes.storage.state.checksums import ADDED_COLUMNS, KEY_SUM, SAMPLE_KEY_SUM, WRONG_CHECKSUM
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 from nodes.storage.state.wal import DamagedWal, cut_torn_commit
@@ -59,9 +60,7 @@ VACUUM_TASKS_MAX = 24
 """Merges of sparse row groups in one checkpoint. Random overwrites make all row groups due at the same time."""
 SLICE_ROWS = 20_000
 """Dead rows deleted per transaction. Flushes wait for it."""
-HEADERS_BYTES = 3 * 4096
-BLOCK_BYTES = 256 << 10
-"""Block size with which the file is attached."""
+BLOCKS_SUFFIX = ".blocks"
 UNDO_SUFFIX = ".undo"
 UNFINISHED_SUFFIX = ".undo.new"
 _ID_BYTES = 8
@@ -142,6 +141,8 @@ class StateFile:
             else:
                 _sync_all(self.path)
                 undo_unfinished(self.path)
+                with self.path.open("rb") as file:
+                    Blocks(file.fileno(), _beside(self.path, BLOCKS_SUFFIX)).check_places()
                 if can_replay is not None and _last_checkpoint_suffices(directory, can_replay):
                     _drop_wal(directory)
                 _repair_wal(self.path, format)
@@ -154,6 +155,8 @@ class StateFile:
                 self._instance = self._open(directory, memory_mb)
             self._undo = Undo(self.path)
             on_error.callback(self._undo.close)
+            # Closing any other descriptor would release DuckDB's POSIX lock.
+            self.blocks = Blocks(self._undo.descriptor, _beside(self.path, BLOCKS_SUFFIX))
             self._check(incarnation)
             self._reload()
             for name, mark in self.marks.items():
@@ -213,11 +216,6 @@ class StateFile:
         """Return a new connection for use by one thread."""
         with self._guard:
             return self._instance.cursor()
-
-    @property
-    def descriptor(self) -> int:
-        """For reading the file's bytes. Closing any other one would release DuckDB's POSIX lock."""
-        return self._undo.descriptor
 
     def limit_memory(self, memory_mb: int) -> None:
         """Change DuckDB's limit. Any thread may call this. A limit below what DuckDB cannot evict has no effect."""
@@ -338,10 +336,13 @@ class StateFile:
 
     def checkpoint(self) -> None:
         """Move the WAL into the file. An OSError means that the checkpoint has not started."""
-        self._undo.keep(self._instance)
+        rewritten = self._undo.keep(self._instance)
         self._is_wal_listed = False
         self._instance.execute("CHECKPOINT state")
         self._undo.forget()
+        if self.layout.has_checksums:  # release 0.3.0 would not delete the list with the file
+            with contextlib.suppress(OSError):
+                self.blocks.record(rewritten)
         self._count_reusable()
 
     def _count_reusable(self) -> None:
@@ -446,8 +447,8 @@ class Undo:
         self._path = path
         self.descriptor = os.open(path, os.O_RDONLY)
 
-    def keep(self, db: DuckDBPyConnection) -> None:
-        """Copy the metadata blocks durably before a checkpoint. Raises OSError and duckdb.Error."""
+    def keep(self, db: DuckDBPyConnection) -> list[int]:
+        """Copy the metadata blocks durably before a checkpoint, and return them. Raises OSError and duckdb.Error."""
         rows = db.execute("SELECT block_id FROM pragma_metadata_info('state')").fetchall()
         unfinished = _beside(self._path, UNFINISHED_SUFFIX)
         try:
@@ -465,6 +466,7 @@ class Undo:
             with contextlib.suppress(OSError):
                 unfinished.unlink(missing_ok=True)  # free the space for the log
             raise
+        return [block_id for (block_id,) in rows]
 
     def forget(self) -> None:
         """Delete the copy after a checkpoint. If that fails, the copy is ignored, because its headers are stale."""
@@ -488,10 +490,6 @@ def undo_unfinished(path: Path) -> None:
             state.write(undo.read(BLOCK_BYTES))
         state.flush()
         os.fsync(state.fileno())
-
-
-def block_offset(block_id: int) -> int:
-    return HEADERS_BYTES + block_id * BLOCK_BYTES
 
 
 def _beside(path: Path, suffix: str) -> Path:
@@ -561,7 +559,8 @@ def _create(directory: Path, incarnation: str) -> None:
     for suffix in WAL_SUFFIXES:
         if (directory / f"{STATE_NAME}{suffix}").exists():
             raise damaged(path, f"its {suffix[1:]} file is there, but not the file itself")
-    _beside(path, UNDO_SUFFIX).unlink(missing_ok=True)
+    for suffix in (UNDO_SUFFIX, BLOCKS_SUFFIX):
+        _beside(path, suffix).unlink(missing_ok=True)
     new = directory / f"{STATE_NAME}.new"
     with duckdb.connect(config={"storage_compatibility_version": STORAGE_VERSION}) as db:
         db.execute(f"ATTACH {quoted(str(new))} AS state")
@@ -614,7 +613,7 @@ def opening_errors(path: Path) -> Iterator[None]:
     except (duckdb.Error, OSError) as error:
         problem = explain(path, error)
         raise damaged(path, first_line(error)) if isinstance(problem, Invalidated | Unexplained) else problem from None
-    except (cbor2.CBORDecodeError, LookupError, TypeError, ValueError) as error:
+    except (MisplacedBlock, cbor2.CBORDecodeError, LookupError, TypeError, ValueError) as error:
         raise damaged(path, first_line(error)) from None
 
 

@@ -21,8 +21,8 @@ from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.messages.scrub import BUCKET_BITS, TOKEN_BYTES_MAX, BucketSum, SumsWanted
 from nodes.storage.damage import DamagedFiles, damage_of, read_note, write_note
 from nodes.storage.log import LOG_NAME, check_log
-from nodes.storage.schema import key_among, scalar
-from nodes.storage.state.blocks import BadBlock, BlockChecker
+from nodes.storage.schema import scalar
+from nodes.storage.state.blocks import BadBlock
 from nodes.storage.state.checksums import HAS_WRONG_HEAD, HEAD_SUM, WRONG_CHECKSUM, value_sums, wrong_values
 from nodes.storage.state.file import LayoutChange, StateFile, damaged
 from nodes.storage.state.layout import Scope, records_in
@@ -30,8 +30,6 @@ from nodes.storage.state.values import with_large
 
 STEP_ROWS, STEP_BLOCKS = 4096, 16
 """What one step reads. Each takes about five milliseconds."""
-SAMPLE_KEYS = 8
-"""Keys of each step that are also looked up in DuckDB's index."""
 WRONG_KEYS_MAX = 100
 ROWS_SHARE = 0.8
 """Share of the rows in the progress of a check. The blocks have the rest."""
@@ -166,7 +164,7 @@ class FileChecker:
         self._steps = self._all_steps()
 
     def step(self) -> None:
-        """Take the next step. After duckdb.Error the pass can go on."""
+        """Take the next step. After duckdb.Error the pass can go on. Also raises MisplacedBlock."""
         try:
             if (work := next(self._steps, None)) is None:
                 self._fraction = 1.0
@@ -185,7 +183,7 @@ class FileChecker:
         """Yield the steps. Only they may fail, because an error would end this generator."""
         file = self._file
         yield from _until_done(partial(next, check_log(file.path.with_name(LOG_NAME)), False))
-        blocks, first = BlockChecker(file.descriptor), 0
+        blocks, first = file.blocks, 0
         while not first or first < blocks.count:
             yield partial(blocks.check, first, STEP_BLOCKS)
             first += STEP_BLOCKS
@@ -222,11 +220,6 @@ class FileChecker:
             room = max(WRONG_KEYS_MAX - len(self._wrong), 0)
             self._wrong |= dict.fromkeys([key[:TOKEN_BYTES_MAX] for key in wrong[:room] if key])
             raise damaged(self._file.path, WRONG_CHECKSUM)
-        if walk.table == "kv" and len(rows):
-            sample = {keys[i].as_py() for i in range(0, len(rows), -(-len(rows) // SAMPLE_KEYS))}
-            found = db.execute(f"SELECT key FROM {walk.name} WHERE {key_among([*sample])}").fetchall()
-            if sorted(found) != sorted(zip(sample)):
-                raise damaged(self._file.path, "its index of the keys is wrong")
 
 
 def _until_done(step: Callable[[], bool]) -> Iterator[Callable[[], None]]:

@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -38,11 +39,13 @@ from nodes.memory import Budget
 from nodes.storage.damage import DamagedFiles, DiskError, DiskFull, delete_old_files, read_note, write_note
 from nodes.storage.log import STALL_RETRY_S
 from nodes.storage.sandbox.runner import SqlRunner
+from nodes.storage.state.blocks import MisplacedBlock
 from nodes.storage.state.file import (
     CanReplay,
     Invalidated,
     NoMemory,
     StateFile,
+    Unexplained,
     damaged,
     explain,
     first_line,
@@ -142,7 +145,7 @@ class StateStore:
         """Returns the format of the directory, in the same way."""
         self._is_damaged = False
         """Background tasks then stop, because they would act on wrong rows or fail again."""
-        self._can_checkpoint = True
+        self._can_checkpoint, self._has_read_failed = True, False
         self._filler = ChecksumFiller(self._file)
         self._checker: FileChecker | None = None
         self._checkpoint_wal_bytes = min(CHECKPOINT_WAL_BYTES, (budget.duckdb_mb << 20) // CHECKPOINT_MEMORY_SHARE)
@@ -156,6 +159,7 @@ class StateStore:
         self._flushed_bytes = 0
         """Bytes of operations flushed since the last checkpoint."""
         self._tasks = [
+            _BackgroundTask("the search for the cause of a failed read", self._diagnose, TASK_RETRY_S),
             _BackgroundTask("retention", self._retain, knobs.retention_interval_s),
             _BackgroundTask("the retention of keyspaces", self._shorten, knobs.retention_interval_s),
             _BackgroundTask("the deletion of dead rows", self._delete_dead, 0.0),
@@ -347,6 +351,7 @@ class StateStore:
         except ScanRefused as error:
             return query.answer(disk.Failed(str(error)))
         except duckdb.Error as error:
+            self._has_read_failed = True
             if is_corruption(error):
                 self._report(damaged(self.path, first_line(error)).damage)
                 return query.answer(replace(unreadable(first_line(error)), is_damage=True))
@@ -380,11 +385,24 @@ class StateStore:
                 self._checkpoint()
         except _Closed:
             log.warning("closed while the state %s could not be written", self.path)
+        except MisplacedBlock as error:  # DuckDB may return anything from now on
+            self._on_failure(damaged(self.path, str(error)))
+        except (Invalidated, Unexplained) as error:
+            self._on_failure(self._misplaced() or (damaged(self.path, "DuckDB fails") if self._is_damaged else error))
         except DiskError as error:
             self._on_failure(error)
         except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("the state failed")
             self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
+
+    def _misplaced(self) -> DamagedFiles | None:
+        """Look for a misplaced block. It can make DuckDB raise any error, even one of memory."""
+        try:
+            with suppress(OSError):
+                self._file.blocks.check_places()
+        except MisplacedBlock as error:
+            return damaged(self.path, str(error))
+        return None
 
     def _note_urgency(self, effect: disk.StateWrite) -> None:
         if isinstance(effect, disk.Flush) and (effect.is_urgent or effect.gives or effect.takes):
@@ -626,6 +644,12 @@ class StateStore:
         if len(before) + bool(reason) > 1:
             lasting = [f"{name} fails: {reasons[1]}" for name, reasons in self._failures.items() if reasons[1:]]
             self._on_event(MaintenanceFailed("; ".join(lasting)))
+
+    def _diagnose(self) -> bool:
+        is_due, self._has_read_failed = self._has_read_failed, False
+        if is_due and (error := self._misplaced()):
+            raise error
+        return False
 
     def _retain(self) -> bool:
         self._retention.apply(self._file, self.history_ms())

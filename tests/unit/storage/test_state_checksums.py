@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import duckdb
 import pytest
 
 from bus_kv.core.disk import (
@@ -27,9 +28,10 @@ from bus_kv.core.disk import (
 )
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.messages.scrub import SumsWanted
-from nodes.storage.damage import read_note
+from nodes.storage.damage import DamagedFiles, read_note
 from nodes.storage.log import LOG_NAME, NodeLog
 from nodes.storage.schema import blob
+from nodes.storage.state.blocks import BLOCK_BYTES, HEADERS_BYTES, block_offset
 from nodes.storage.state.checksums import WRONG_CHECKSUM
 from nodes.storage.state.file import STATE_NAME
 from tests.support.damage import flip_value
@@ -174,6 +176,44 @@ def test_a_scrub_finds_a_bad_block_that_duckdb_has_in_memory(tmp_path: Path) -> 
         assert len(state.records(tokens(b"01500"))) == 1
         scrub(state)
         assert "has a wrong checksum" in state.damages.get_nowait().reason
+
+
+def swap_with_first_block(path: Path, value: bytes) -> None:
+    with path.open("r+b") as file:
+        content = file.read()
+        one, other = block_offset(0), block_offset((content.index(value) - HEADERS_BYTES) // BLOCK_BYTES)
+        assert one != other
+        for source, target in ((one, other), (other, one)):
+            file.seek(target)
+            file.write(content[source : source + BLOCK_BYTES])
+
+
+def test_swapped_blocks_are_found_by_a_scrub_and_by_the_next_start(tmp_path: Path) -> None:
+    with running(tmp_path) as state:
+        _, values = many(state)
+    with running(tmp_path) as state:
+        swap_with_first_block(tmp_path / STATE_NAME, values[1500])
+        state.store.submit(CheckFiles(True))
+        for _ in range(10):
+            state.store.submit(CheckFiles(False))
+        assert "not the one that was written there" in str(state.failures.get(timeout=60))
+    with pytest.raises(DamagedFiles, match="not the one that was written there"):
+        open_state(tmp_path)
+
+
+def test_no_block_seems_misplaced_after_checkpoints_that_reuse_blocks_or_that_another_program_made(
+    tmp_path: Path,
+) -> None:
+    with running(tmp_path) as state:
+        writer, values = many(state)
+    for round in range(4):
+        with running(tmp_path) as state:
+            assert scrub(state) == []
+            state.ask(writer.flush(puts(tokens(*[b"%05d" % i for i in range(round, len(values), 2)]), b"%d" % round)))
+            assert state.damages.empty()
+        if round == 1:
+            with duckdb.connect(tmp_path / STATE_NAME) as db:
+                db.execute("INSERT INTO meta VALUES ('other', '')")
 
 
 def test_a_scrub_ignores_free_blocks(tmp_path: Path) -> None:
