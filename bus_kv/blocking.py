@@ -148,6 +148,7 @@ class DistributedKVDB:
     is_cluster_healthy = blocking(Client.is_cluster_healthy)
     health = blocking(Client.health)
     stats = blocking(Client.stats)
+    scrub = blocking(Client.scrub)
     map = blocking(Client.map)
     call = blocking(Client.call)
     admin = blocking(Client.admin)

@@ -11,6 +11,9 @@ from functools import partial
 
 import bus_kv
 from bus_kv.core.machine import Received
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.integrity import Scrub, is_overdue
+from bus_kv.protocol.shard_map import ShardMap, settings_of
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus
@@ -157,6 +160,21 @@ def _readings(machine: CoordinatorMachine, driver: Driver, clock: Clock) -> Iter
         yield c.CLUSTER_OPERATIONS, len(operations.in_progress(kind)) if is_active else 0, (kind,)
     for labels, durations in operations.durations.items():
         yield c.CLUSTER_OPERATION_DURATION, durations, labels
+    if is_active and machine.map is not None:
+        interval_s = settings_of(machine.map, machine.knobs).scrub_interval_s
+        yield from _integrity_readings(machine.map, interval_s, clock.now_ns() // MILLISECOND_NS)
+
+
+def _integrity_readings(map: ShardMap, interval_s: int, now_ms: int) -> Iterator[Reading]:
+    """Yield what the map says about damage. A node that only waits for its repair exports nothing itself."""
+    for id in map.nodes:
+        yield c.DAMAGED, int(id in map.repairs and map.repairs[id].is_open), (id,)
+    scrub = map.scrub or Scrub()
+    for id in [group.id for group in map.groups.values() if not group.carries]:
+        checked_ms = scrub.groups[id].checked_ms if id in scrub.groups else 0
+        yield c.SCRUB_TIME, checked_ms / 1000, (id,)
+        yield c.SCRUB_OVERDUE, int(is_overdue(checked_ms or scrub.began_ms or now_ms, interval_s, now_ms)), (id,)
+        yield c.DISPUTED, int(map.is_disputed(id)), (id,)
 
 
 def _service(id: str, subjects: Subjects, machine: CoordinatorMachine, clock: Clock, bus: NatsBus) -> Service:

@@ -46,7 +46,9 @@ def readings(
     yield c.CLOCK_OFFSET, (node.clock_ahead_ms if node else 0) / 1000, ()
     yield c.DISK_STALLED, int(bool(machine.disk.trouble)), ()
     yield c.DISK_FAULTY, int(bool(machine.disk_watch.disk_fault)), ()
-    yield c.AMNESIA, int(bool(amnesia_trouble(machine.heartbeat(), machine.map))), ()
+    beat = machine.heartbeat()
+    yield c.AMNESIA, int(bool(amnesia_trouble(beat, machine.map))), ()
+    yield c.DAMAGED, int(beat.damage is not None), (machine.config.id,)
     if space := meter.latest:
         yield c.DISK_FREE, space.free_bytes, ()
 

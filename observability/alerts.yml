@@ -39,7 +39,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.bus_kv_process }} hangs, is slow or cannot be read."
+          summary: "The disk of {{ $labels.bus_kv_process }} hangs or is slow."
           action: Check the disk and the kernel's log. Primaries have moved to a faster disk, if there is one.
           runbook: docs/how-to/troubleshoot.md#buskvdiskfaulty
       - alert: BusKvAmnesia
@@ -50,6 +50,28 @@ groups:
           summary: "{{ $labels.bus_kv_process }} may have forgotten writes, and has no vote."
           action: Start the other members of its groups. Run bus-kv doctor.
           runbook: docs/how-to/troubleshoot.md#buskvamnesia
+      - alert: BusKvNodeDamaged
+        expr: max by (bus_kv_node) (bus_kv_node_damaged) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The files of {{ $labels.bus_kv_node }} are damaged."
+          action: Run bus-kv doctor, which says whether its repair needs help. Check its disk and the kernel's log.
+          runbook: docs/how-to/troubleshoot.md#buskvnodedamaged
+      - alert: BusKvReplicasDiffer
+        expr: max by (bus_kv_group) (bus_kv_scrub_disputed) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of group {{ $labels.bus_kv_group }} differ, and there is no majority."
+          action: Write the keys that bus-kv scrub names, and scrub again. Until then, backups of the group are refused.
+          runbook: docs/how-to/troubleshoot.md#buskvreplicasdiffer
+      - alert: BusKvScrubOverdue
+        expr: max by (bus_kv_group) (bus_kv_scrub_overdue) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.bus_kv_group }} has not been checked for three times scrub_interval_s."
+          action: Run bus-kv scrub, which says what it waits for.
+          runbook: docs/how-to/troubleshoot.md#buskvscruboverdue
       - alert: BusKvDiskFilling
         expr: bus_kv_disk_free_bytes < 5e9
         for: 5m

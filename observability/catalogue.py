@@ -91,7 +91,7 @@ CLOCK_OFFSET = Metric(
     "offset of the node's clock from the majority (positive: ahead); 0 within the tolerance",
 )
 DISK_STALLED = Metric("bus_kv.disk.stalled", GAUGE, "1", "1 while the node cannot write its log or its state")
-DISK_FAULTY = Metric("bus_kv.disk.faulty", GAUGE, "1", "1 while the node's disk hangs, is slow or cannot be read")
+DISK_FAULTY = Metric("bus_kv.disk.faulty", GAUGE, "1", "1 while the node's disk hangs or is slow")
 AMNESIA = Metric(
     "bus_kv.disk.amnesia", GAUGE, "1", "1 while the node has no vote, because it may have forgotten writes"
 )
@@ -105,6 +105,27 @@ NODES_WANTED = Metric(
     GAUGE,
     "{node}",
     "the nodes that an autoscaler should run; only on the active coordinator, and only with the setting `autoscale`",
+)
+SCRUB_TIME = Metric(
+    "bus_kv.scrub.time",
+    GAUGE,
+    "s",
+    "when a group was last checked, since 1970; 0 before its first scrub; only on the active coordinator",
+    (GROUP,),
+)
+SCRUB_OVERDUE = Metric(
+    "bus_kv.scrub.overdue",
+    GAUGE,
+    "1",
+    "1 if a group has not been checked for three times `scrub_interval_s`; only on the active coordinator",
+    (GROUP,),
+)
+DISPUTED = Metric(
+    "bus_kv.scrub.disputed",
+    GAUGE,
+    "1",
+    "1 while the replicas of a group differ without a majority; only on the active coordinator",
+    (GROUP,),
 )
 FAILOVER_DURATION = Metric(
     "bus_kv.failover.duration",
@@ -130,6 +151,13 @@ CLUSTER_OPERATION_DURATION = Metric(
 
 # ---- both ----
 
+DAMAGED = Metric(
+    "bus_kv.node.damaged",
+    GAUGE,
+    "1",
+    "1 while a node reports damage; the active coordinator has it for all nodes, and until their repair has ended",
+    ("bus_kv.node",),
+)
 QUEUE = Metric(
     "bus_kv.queue.length",
     GAUGE,

@@ -14,7 +14,7 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.verbs import OTHER_VERB, VERBS, Verb
 from bus_kv.routing.pending import Collector, H, Retried, Slot
 
-ADMIN_READING_VERBS = ("backups", "check", "cut", "failovers")
+ADMIN_READING_VERBS = ("backups", "check", "cut", "failovers", "scrub")
 ADMIN_TIMEOUT_NS = 12 * SECOND_NS
 """Longer than the 10 s that a coordinator may take to report a failure."""
 QUICK_NS = 250 * MILLISECOND_NS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from bus_kv.protocol.codec import EPOCH
-from bus_kv.protocol.integrity import Repair, RepairStep
+from bus_kv.protocol.integrity import GroupScrub, Repair, RepairStep
 from bus_kv.protocol.messages.events import (
     FORCED,
     ClusterOperation,
@@ -108,7 +108,7 @@ def fraction_copied(last_seq: int | None, of_snapshot: float | None, commit_seq:
     return round(min(max(last_seq / commit_seq, of_snapshot or 0.0), 1.0), 3)
 
 
-# ---- a repair in words ----
+# ---- repairs and scrubs in words ----
 
 REPAIR_STEPS: dict[RepairStep, str] = {
     "waiting": "its repair waits",
@@ -125,6 +125,16 @@ def repair_summary(repair: Repair) -> str:
     """Describe the cause of a repair and its present step in one line."""
     step = REPAIR_STEPS[repair.step] + (f", because {repair.obstacle}" if repair.obstacle else "")
     return f"{repair.damage.reason}; {step}"
+
+
+def scrub_summary(result: GroupScrub | None) -> str:
+    """Say what the last scrub of a group has found."""
+    if result is None:
+        return "not checked yet"
+    found = ["replicas that differ without a majority"] if result.is_disputed else []
+    found += [f"damage on {', '.join(result.damaged)}"] if result.damaged else []
+    found += [f"wrong keys in {', '.join(result.shards)}"] if result.shards else []
+    return "; ".join(found) or "nothing"
 
 
 # ---- a failover in words ----

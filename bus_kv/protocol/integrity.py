@@ -12,6 +12,7 @@ from bus_kv.protocol.codec import Count, Id, Text, TimeMs
 CHECKSUM_FORMAT = 3
 """The first format that has checksums of rows, scrubs and repairs."""
 REASON_CHARS_MAX = 256
+OVERDUE_INTERVALS = 3
 
 DamageKind: TypeAlias = Literal["unreadable", "differs", "unusable"]
 """From the least to the most severe:
@@ -79,6 +80,10 @@ class GroupScrub:
     is_disputed: bool = False
     """Whether some records had no majority. Nothing is repaired then, and backups of the group are refused."""
 
+    @property
+    def has_findings(self) -> bool:
+        return bool(self.damaged or self.shards or self.is_disputed)
+
 
 @dataclass(frozen=True, slots=True)
 class Scrub:
@@ -91,3 +96,8 @@ class Scrub:
     is_urgent: bool = False
     """Whether an operator waits for it."""
     groups: dict[Id, GroupScrub] = field(default_factory=dict)
+
+
+def is_overdue(checked_ms: int, interval_s: int, now_ms: int) -> bool:
+    """Return whether an operator should know that a group has had no scrub since then."""
+    return 0 < OVERDUE_INTERVALS * interval_s * 1000 < now_ms - checked_ms

@@ -94,6 +94,8 @@ def _screen(monitor: ClusterMonitor, height: int, width: int) -> Iterator[Render
     for o in cluster["operations"][:shown]:
         left = _percent(o.progress) or ""
         yield _line(f"{o.id}: {o.phase} {left}")
+    for scrub in [scrub for scrub in cluster["scrubs"] if scrub["has_findings"]][:shown]:
+        yield _line(f"the last scrub of {scrub['group']} found {scrub['found']}")
     for failover in cluster["takeovers"][:1]:
         if cluster["now_ms"] - failover["time_ms"] < WINDOW_S * 1000:
             yield _line(failover["title"], "bold")

@@ -7,7 +7,7 @@ import re
 import time
 from typing import Literal, TypedDict
 
-from bus_kv.core.operations import operations_in, progress_in
+from bus_kv.core.operations import operations_in, progress_in, repair_summary, scrub_summary
 from bus_kv.core.samples import NatsPeer
 from bus_kv.protocol.codec import shaped, unshaped
 from bus_kv.protocol.messages.events import ClusterOperation
@@ -54,6 +54,21 @@ class NatsShown(NatsPeer):
     """The nodes that are connected to it, and the console."""
 
 
+class ScrubShown(TypedDict):
+    group: str
+    checked_ms: int | None
+    found: str
+    has_findings: bool
+
+
+class RepairShown(TypedDict):
+    node: str
+    time_ms: int
+    """When its latest step began."""
+    text: str
+    is_open: bool
+
+
 class ClusterShown(TypedDict):
     now_ms: int
     root: str
@@ -67,6 +82,9 @@ class ClusterShown(TypedDict):
     backups: dict[str, int] | None
     """Keyspace -> the time of its last completed backup. None until a coordinator has replied."""
     groups: list[dict[str, object]]
+    scrubs: list[ScrubShown]
+    """Those with findings first, then the oldest."""
+    repairs: list[RepairShown]
     shards: int
     keys: int | None
     bytes: int | None
@@ -123,6 +141,8 @@ def cluster_view(monitor: ClusterMonitor) -> ClusterShown:
         "nats": _nats_servers(monitor),
         "backups": monitor.backups.keyspaces if monitor.backups else None,
         "groups": groups,
+        "scrubs": _scrubs(stats) if stats else [],
+        "repairs": _repairs(stats) if stats else [],
         "shards": len(map.shards),
         "keys": stats.keys if stats else None,
         "bytes": stats.bytes if stats else None,
@@ -152,6 +172,27 @@ def _node(monitor: ClusterMonitor, node: PublicNode) -> NodeShown:
         "trouble": "" if probed.silent_since_s else probed.refusal,
         "replicas": [],
     }
+
+
+def _scrubs(stats: ClusterStats) -> list[ScrubShown]:
+    shown = [
+        ScrubShown(
+            group=group.id,
+            checked_ms=group.scrub.checked_ms if group.scrub else None,
+            found=scrub_summary(group.scrub),
+            has_findings=bool(group.scrub and group.scrub.has_findings),
+        )
+        for group in stats.groups
+    ]
+    return sorted(shown, key=lambda scrub: (not scrub["has_findings"], scrub["checked_ms"] or 0))
+
+
+def _repairs(stats: ClusterStats) -> list[RepairShown]:
+    return [
+        RepairShown(node=n.id, time_ms=max(r.times_ms.values()), text=repair_summary(r), is_open=r.is_open)
+        for n in stats.nodes
+        if (r := n.repair)
+    ]
 
 
 def _coordinators(monitor: ClusterMonitor) -> list[CoordinatorShown]:

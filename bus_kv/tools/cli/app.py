@@ -27,6 +27,7 @@ from bus_kv.tools.cli import (
     permissions,
     query,
     restart,
+    scrub,
     sql,
     up,
     upgrade,
@@ -135,7 +136,7 @@ _add_group(
 )
 
 _MONITOR = "Monitor and repair"
-_add(_MONITOR, cluster.status, doctor.doctor, doctor.recover, bench.bench)
+_add(_MONITOR, cluster.status, doctor.doctor, scrub.scrub, doctor.recover, bench.bench)
 app.command("console", context_settings=_PASS_THROUGH, rich_help_panel=_MONITOR)(up.console)
 app.command("top", context_settings=_PASS_THROUGH, rich_help_panel=_MONITOR)(up.top)
 _add_group(
@@ -147,7 +148,7 @@ _add_group(
     operations.operations_cancel,
     cls=_ListByDefault,
 )
-_add_group(_MONITOR, "explain", "Explain a past event step by step.", operations.explain_failover)
+_add_group(_MONITOR, "explain", "Explain a past event step by step.", operations.explain_failover, scrub.explain_repair)
 
 _MANAGE = "Manage the cluster"
 _add_group(

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from bus_kv.client.client import Client
+from bus_kv.core.operations import scrub_summary
 from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol.codec import unshaped
 from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicShard
 from bus_kv.protocol.status import ClusterStats, GroupStats, Health, ShardStats
+from bus_kv.runtime.clock import time_text
 from bus_kv.tools.cli.command import Call
 from bus_kv.tools.cli.output import Output, bound_text, picked
 
@@ -19,7 +21,7 @@ _NUMBERS = ("keys", "bytes", "load")
 
 
 async def status(call: Call) -> None:
-    """Show the health and size of the cluster, the groups that need attention, and the wanted nodes.
+    """Show the health and size of the cluster, the groups with their last scrub, and the wanted nodes.
 
     - `bus-kv status`
     - `bus-kv status --json`
@@ -48,16 +50,24 @@ async def _health_stats_and_map(db: Client) -> tuple[Health, ClusterStats, Publi
 
 
 def _show_replicas(call: Call, groups: list[GroupStats]) -> None:
-    """Print one row per group. Groups that are under-replicated or have learners come first."""
+    """Print one row per group. Those that need attention come first."""
     rows = []
-    for group in sorted(groups, key=lambda g: not (g.under_replicated or _learners(g)))[:STATUS_GROUPS_MAX]:
+    for group in sorted(groups, key=_is_fine)[:STATUS_GROUPS_MAX]:
         members = ",".join(replica.node for replica in group.replicas if replica.role != "learner")
-        rows.append([group.id, group.shards, group.primary, members, _learners(group), group.missing, _lags(group)])
+        roles = group.primary, members, _learners(group), group.missing, _lags(group)
+        scrub = (time_text(group.scrub.checked_ms), scrub_summary(group.scrub)) if group.scrub else (None, None)
+        rows.append([group.id, group.shards, *roles, *scrub])
     if rows:
         call.out.line()
-        call.out.table(["group", "shards", "primary", "members", "learners", "missing", "lag"], rows)
+        call.out.table(
+            ["group", "shards", "primary", "members", "learners", "missing", "lag", "checked", "found"], rows
+        )
     if len(groups) > STATUS_GROUPS_MAX:
         call.out.note(f"to see all {len(groups)} groups, run bus-kv groups list")
+
+
+def _is_fine(group: GroupStats) -> bool:
+    return not (group.under_replicated or _learners(group) or (group.scrub and group.scrub.has_findings))
 
 
 def _learners(group: GroupStats) -> str | None:

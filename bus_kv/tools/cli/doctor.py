@@ -15,6 +15,7 @@ from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.public_map import PublicMap, PublicShard, PublicStaging
 from bus_kv.protocol.status import (
     AMNESIA_TROUBLE,
+    DAMAGE_TROUBLE,
     FORBIDDEN_TROUBLE,
     PAYLOAD_REASON,
     SILENT_TROUBLE,
@@ -24,10 +25,10 @@ from bus_kv.protocol.status import (
     ClusterStats,
     Health,
 )
-from bus_kv.runtime.clock import time_text
+from bus_kv.runtime.clock import system_ms, time_text
 from bus_kv.runtime.nats_bus import reason_of
 from bus_kv.runtime.process import FAILED, OK, UNREACHABLE
-from bus_kv.tools.cli import zone_checks
+from bus_kv.tools.cli import damage_checks, zone_checks
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, confirm, no_node_failure
 from bus_kv.tools.cli.evidence import NO_COORDINATOR, NO_NODE, Evidence, Unanswered
 from bus_kv.tools.cli.finding import Finding
@@ -45,6 +46,7 @@ _NODE_ADVICE = {
     SILENT_TROUBLE: "check the links to the silent nodes, and restart those that have stopped or hang",
     FORBIDDEN_TROUBLE: "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow",
     SLOW_DISK: "check the slow disk and the kernel's log",
+    DAMAGE_TROUBLE: "follow the advice for damage",
     AMNESIA_TROUBLE: "start all stopped nodes, because they may have the forgotten writes",
 }
 _QUESTION = (
@@ -116,6 +118,8 @@ async def _examine(evidence: Evidence) -> list[Finding]:
         "service": _check_service,
         "keyspaces": _check_keyspaces,
         "members": _check_members,
+        "damage": _check_damage,
+        "scrub": _check_scrubs,
         "zones": _check_zones,
     }
     results = await asyncio.gather(*[run(name, check) for name, check in checks.items()])
@@ -218,6 +222,15 @@ async def _check_members(evidence: Evidence) -> AsyncIterator[list[Finding]]:
         yield [Finding("members", True, "every group is fully replicated")]
 
 
+async def _check_damage(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    yield damage_checks.damaged_nodes(await evidence.stats, system_ms())
+
+
+async def _check_scrubs(evidence: Evidence) -> AsyncIterator[list[Finding]]:
+    interval_s = shaped((await evidence.map).settings.get("scrub_interval_s", 0), int)
+    yield damage_checks.scrubs(await evidence.stats, interval_s, system_ms())
+
+
 async def _check_zones(evidence: Evidence) -> AsyncIterator[list[Finding]]:
     map = await evidence.map
     yield zone_checks.lost_zones(map) or [zone_checks.shared_zones(await evidence.stats)]
@@ -253,6 +266,8 @@ async def _serving(evidence: Evidence, health: Health) -> Finding:
         return Finding("service", False, found, advice)
     if not plan.lost:
         advice = _REACH_MIN_QUORUM if health.below_floor else "the cluster is recovering: check again shortly"
+        if DAMAGE_TROUBLE in found and not health.below_floor:
+            advice = _NODE_ADVICE[DAMAGE_TROUBLE]
         return Finding("service", False, found, advice)
     steps = ["`bus-kv recover`"] if any(group.copies for group in plan.groups) else []
     steps += _steps_to_restore(plan, map)

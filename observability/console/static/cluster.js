@@ -1,4 +1,4 @@
-// The page Cluster: nodes, coordinators, NATS servers, shards, the last backup, operations, failovers.
+// The page Cluster: nodes, coordinators, NATS servers, shards, the last backup, scrubs, operations, failovers.
 import { badge, html, link, panel, table } from "./ui.js";
 import { bytes, count, duration, percent, plural, rate, time } from "./ui.js";
 
@@ -44,6 +44,7 @@ export function render({ cluster, shards = [] }, parameters) {
         <div class="tiles">${coordinators(cluster)}${natsServers(cluster)}${lastBackup(cluster)}</div>
         ${shardTable(shards.map(current), parameters)}
         ${keyspaceTable(cluster.limits)}
+        ${scrubTable(cluster)}
       </div>
       <div class="stack">
         ${panel("Problems and work under way", html`<div class="short scroll" tabindex="0"><ul class="list">${problems}</ul>${underWay({ ...cluster, backup }, !problems.length)}</div>`)}
@@ -129,6 +130,22 @@ function keyspaceTable(keyspaces = []) {
   return panel(
     "Keyspaces",
     html`${table("Keyspaces", columns, sorted.slice(0, PAGE_SHARDS))}${more}`,
+  );
+}
+
+function scrubTable({ scrubs = [], repairs = [] }) {
+  const columns = [
+    ["Group", (s) => s.group],
+    ["Checked", (s) => time(s.checked_ms)],
+    ["Found", (s) => (s.has_findings ? badge("warn", s.found) : s.found)],
+  ];
+  const rest = scrubs.length - PAGE_SHARDS;
+  const more = rest > 0 && html`<p class="foot">and ${count(rest)} more: bus-kv scrub --last</p>`;
+  const notes = repairs.map(({ node, time_ms, text, is_open }) =>
+    html`<p class="foot">${badge(is_open ? "warn" : "good", node)} ${time(time_ms)}: ${text}</p>`); // prettier-ignore
+  return panel(
+    "Scrubs and repairs",
+    html`${table("Scrubs", columns, scrubs.slice(0, PAGE_SHARDS))}${more}${notes}`,
   );
 }
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from bus_kv.runtime.clock import time_text
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S
@@ -38,6 +39,19 @@ async def until_whole(cluster: Cluster) -> dict[str, Any]:
 
     await until(is_whole)
     return await cluster.shard()
+
+
+# ---- scrubs ----
+
+
+async def test_scrub_finds_nothing_in_a_sound_cluster(cluster: Cluster) -> None:
+    await cluster.command("put", "k", "v")
+    ran = await cluster.command("scrub")
+    assert (ran.code, ran.text.splitlines()[-1]) == (0, "no damage was found"), ran.err
+    last = (await cluster.command("scrub", "--last", "--json")).document()
+    assert time_text(last["scrub"]["groups"]["g1"]["checked_ms"]) in ran.text
+    assert (await cluster.command("explain", "repair")).text == "no repair of any node is known\n"
+    assert "NODE_UNKNOWN" in (await cluster.command("explain", "repair", "n9")).err
 
 
 # ---- changing the primary ----
@@ -219,6 +233,8 @@ async def test_a_group_with_too_few_members_is_shown(detecting: Cluster) -> None
         "learners": "-",
         "missing": "1",
         "lag": "-",
+        "checked": "-",
+        "found": "-",
     }
     checks: dict[str, Any] = {}
 

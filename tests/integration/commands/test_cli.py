@@ -236,6 +236,7 @@ async def test_a_healthy_cluster_has_no_findings(bus_kv: Command, cluster: Clust
         "releases",
         "service",
         "members",
+        "scrub",
         "zones",
     ]
     assert all(check["ok"] for check in checks)

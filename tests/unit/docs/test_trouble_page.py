@@ -14,6 +14,8 @@ ALERTS = (ROOT / "observability/alerts.yml").read_text().split("- alert: ")[1:]
 REASONS = {
     "bus_kv/tools/cli/upgrade.py": ["summary_of"],
     "bus_kv/tools/cli/restart.py": ["_warnings", "_reasons", "_reasons_of"],
+    "bus_kv/tools/cli/damage_checks.py": ["old_files_text"],
+    "coordinator/groups/repair.py": ["_obstacle"],
     "nodes/disk.py": ["trouble"],
     "nodes/status/map_reader.py": ["_trouble"],
     "nodes/payload.py": ["reasons"],

@@ -83,7 +83,7 @@ MISSES_N2 = replace(health_of(), reasons=["node n2 does not answer"])
     ("script", "problems", "unknown"),
     [
         ({"map": [ShardUnavailable("no store")]}, "", ""),
-        ({"stats": [TimeoutError()]}, "", "nodes keyspaces members zones"),
+        ({"stats": [TimeoutError()]}, "", "nodes keyspaces members damage scrub zones"),
         ({"check": [TimeoutError()]}, "coordinator", "map releases"),
         ({"check": [Forbidden("not you")]}, "", "coordinator map releases"),
         ({"check": [{"unreadable": 1}]}, "", "coordinator map releases"),
