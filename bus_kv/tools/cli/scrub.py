@@ -123,7 +123,8 @@ def _print_result(out: Output, status: ScrubStatus, map: PublicMap) -> None:
         out.line()
     elif differing:
         out.line("this coordinator does not know the keys; bus-kv scrub names those that still differ")
-    for id in sorted({id for result in results.values() for id in result.damaged} | repairs.keys()):
+    damaged = {id for result in results.values() if result.number == status.scrub.number for id in result.damaged}
+    for id in [node.id for node in map.nodes if node.id in damaged or node.id in repairs]:
         out.line(f"node {id}: {repair_summary(repairs[id]) if id in repairs else 'it is damaged; no repair has begun'}")
     out.line(_verdict(status))
 

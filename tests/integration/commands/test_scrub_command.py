@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import signal
 import urllib.request
 from pathlib import Path
 
@@ -10,8 +11,8 @@ import pytest
 
 from bus_kv.local.nats_server import free_ports
 from nodes.storage.state.file import STATE_NAME
-from tests.support.cluster import cluster_on, until
-from tests.support.command import DEADLINE_S
+from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S, Fork, start_fork
 from tests.support.damage import edit_state, until_reason
 from tests.support.replicas import NODES, until_flushed
 
@@ -47,7 +48,6 @@ async def test_a_changed_and_a_deleted_row_are_named_and_repaired(nats_url: str,
         await cluster.until_members(*NODES)
 
         ran = await cluster.command("scrub")
-        print(ran.text, ran.err)
         assert ran.code == 1
         assert {*re.findall(r"^(\w+) +default +s1 +n2 ", ran.text, re.MULTILINE)} == {"apple", "cherry"}
         assert re.search(r"^g1 .* damage on n2; wrong keys in s1", ran.text, re.MULTILINE)
@@ -74,9 +74,37 @@ async def test_a_changed_and_a_deleted_row_are_named_and_repaired(nats_url: str,
         await until(is_repaired)
         doctor = await cluster.until_doctor_passes()
         story = await cluster.command("explain", "repair", "n2")
-        print(doctor.text, story.text)
         (folder,) = cluster.data("n2").glob("damaged-*")
         assert f"old files in {folder.name}," in doctor.text
         assert re.search(r"n2 reported damage.*leaves.*aside.*copies.*compared.*is repaired", story.text, re.DOTALL)
         assert await reading(port, "bus_kv_node_damaged", "n2") == 0
         assert (await cluster.command("scrub")).code == 0
+
+
+async def until_said(command: Fork, text: str) -> None:
+    async with asyncio.timeout(DEADLINE_S):
+        await command.stderr.readuntil(text.encode())
+
+
+@pytest.mark.slow
+async def test_a_scrub_outlasts_an_outage_an_interrupt_and_its_coordinator(cluster: Cluster) -> None:
+    env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
+    for node in NODES:
+        cluster.kill(node)
+    cluster.start_node("n4")
+    await until_reason(cluster, "n1")
+    first = await start_fork("bus_kv", "scrub", env=env)
+    await until_said(first, "waiting for g1")
+    first.send_signal(signal.SIGINT)
+    assert b"the scrub goes on" in (await first.communicate())[1]
+
+    second = await start_fork("bus_kv", "scrub", "--follow", env=env)
+    await until_said(second, "checking")
+    cluster.kill("c1")
+    await until_said(second, "waiting for the cluster")
+    cluster.start_coordinator("c2")
+    for node in NODES:
+        cluster.start_node(node)
+    async with asyncio.timeout(DEADLINE_S):
+        out, _ = await second.communicate()
+    assert (second.returncode, out.splitlines()[-1]) == (0, b"no damage was found")

@@ -110,7 +110,8 @@ class ScriptedScrub:
 
     async def map(self, cached: bool) -> Any:
         fields = {"id": "g1", "epoch": 1, "state": "recovering", "primary": "n1", "members": ["n1"], "learners": []}
-        return map_of(groups=[PublicGroup(**dict.fromkeys(PublicGroup.__struct_fields__) | fields)])
+        group: dict[str, Any] = dict.fromkeys(PublicGroup.__struct_fields__) | fields
+        return map_of(groups=[PublicGroup(**group)])
 
     async def health(self) -> Any:
         return msgspec.structs.replace(health_of(), reasons=["group g1 is recovering"])
