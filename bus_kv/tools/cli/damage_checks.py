@@ -18,8 +18,8 @@ _OBSTACLE_ADVICE = {
     "its last repair": "check its disk, its memory and the kernel's log, then start it on a new, empty disk",
     "has no room": "enlarge its volume until its data fills less than half, or start it on a new, empty disk",
     "is repaired first": "wait: nodes are repaired one at a time",
-    "without a majority": "keep its files, and start the other nodes; a repair needs a replication factor of 3 or "
-    "more, and as many nodes",
+    "without a majority": "start the other nodes of that group; if it has only two replicas, start this node with an "
+    "empty data directory",
 }
 """By words of the obstacles in coordinator/groups/repair.py."""
 _WITHOUT_PEERS = (

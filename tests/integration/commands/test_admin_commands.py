@@ -126,6 +126,8 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
         "groups": 1,
         "primary_zones": [],
         "autoscale": "",
+        "auto_repair": True,
+        "scrub_interval_s": 86400,
     }
     ran = await cluster.command("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"

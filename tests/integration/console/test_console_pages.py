@@ -145,6 +145,13 @@ async def test_cluster_shows_nodes_replicas_and_shards(page: Page, cluster: Clus
     await expect(column(page, "Shards", 6)).to_have_text(re.compile(r"^1\d\d$"))
 
 
+async def test_the_cluster_page_shows_the_last_scrub(page: Page, db: Client) -> None:
+    await expect(column(page, "Scrubs", 3)).to_have_text(["not checked yet"] * 2)
+    await db.scrub()
+    await expect(column(page, "Scrubs", 3)).to_have_text(["nothing"] * 2)
+    await expect(column(page, "Scrubs", 2)).to_have_text([re.compile(r"\d{4}-\d\d-\d\d ")] * 2)
+
+
 async def test_cluster_shows_the_size_and_the_limits_of_a_keyspace(page: Page, db: Client):
     await db.create_keyspace("limited", group="g1", quota_bytes=100, default_ttl_ms=90_000, history_s=0)
     await db.put("k", "x" * 199, keyspace="limited")
