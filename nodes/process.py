@@ -73,11 +73,14 @@ class NodeOptions(ServerOptions):
 async def serve_node(options: NodeOptions, stop: asyncio.Event) -> int:
     """Run a node until `stop` or until it has to halt. Raises ProcessError, BusUnreachable, CredentialsRefused."""
     log.info("bus_kv %s: node %s, data in %s", bus_kv.__version__, options.id, options.data)
+    replaced = ""
     try:
         while incarnation := await _serve_files(options, stop):
+            if incarnation == replaced:  # the cluster has never seen the new files, so it would allow this forever
+                raise DiskError(f"the new files in {options.data} are damaged too: replace the disk")
             with _locked(options.data):
                 log.warning("moved the damaged files to %s; starting anew", move_aside(options.data, incarnation))
-            options = replace(options, rebuild=False)
+            options, replaced = replace(options, rebuild=False), incarnation
     except DiskError as error:
         raise ProcessError(str(error)) from None
     return 0

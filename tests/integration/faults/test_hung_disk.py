@@ -71,7 +71,11 @@ async def test_reads_go_on_beside_a_primary_that_cannot_read(nats_url: str, tmp_
             cluster.restart("n1")
             await cluster.wait_formed()
             await cluster.admin("transfer", shard="s1", to="n1")
+            await cluster.admin("config", auto_repair=False)
             disk.fail(["read"], "state.duckdb")
             assert (await cluster.until_ok("get", key="apple"))["value"] == value
             assert await cluster.primary() != "n1"
-            await until_named(cluster, "cannot read its disk")
+            await until_named(cluster, "is damaged")
+            await cluster.admin("config", auto_repair=True)
+            code, log = await cluster.wait_exit("n1")
+            assert (code, "are damaged too: replace the disk" in log) == (1, True)
