@@ -173,7 +173,6 @@ class NodeMachine(Context):
             self.membership,
             self.amnesia_guard,
             self.disk_watch,
-            self.damage_guard,
             self._scrubs,
             self.requests,
             self.suspicions,
@@ -711,7 +710,6 @@ class NodeMachine(Context):
         self.beat()
         self.suspicions.start()
         self.disk_watch.start()
-        self.damage_guard.follow_map()
         self._scrubs.follow_map()
 
     def leave(self, now_ns: int) -> None:

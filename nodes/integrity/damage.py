@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from bus_kv.core.disk import DeleteOldFiles, NoteDamage
 from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Halt
-from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.shard_map import Member, ShardMap
-from nodes.context import TimedComponent
+from nodes.context import Context
 from nodes.replica import Replicas
 
 
@@ -23,7 +22,8 @@ def may_reset(own: Member, map: ShardMap) -> bool:
 
 
 @dataclass(eq=False)
-class DamageGuard(TimedComponent):
+class DamageGuard:
+    _node: Context
     _effects: Effects
     _replicas: Replicas
     _send_heartbeat: Callable[[], None]
@@ -50,12 +50,11 @@ class DamageGuard(TimedComponent):
     def follow_map(self) -> None:
         """Any client can publish a change of the map. So only the stored map makes this node act.
 
-        A read of it may fail or be outdated, so it is repeated for as long as the local map asks for anything.
+        A newer change may overtake the read. So each one causes another, as long as the local map asks for anything.
         """
-        node, map = self._node, self._node.map
+        map = self._node.map
         if self._outvoted_in(map) or self._is_told_to_reset(map) or self._files_to_delete(map):
-            node.fetch_map()
-            self.timers.start("again", node.now_ns + node.knobs.store_timeout_ms * MILLISECOND_NS, self.follow_map)
+            self._node.fetch_map()
 
     def on_stored(self, map: ShardMap) -> None:
         if map.map_version < self._node.map.map_version:

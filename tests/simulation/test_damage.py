@@ -23,7 +23,6 @@ from tests.support.slow import slow
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import StoreCas
     from tests.simulation.simulator.disk import Disk
 
 ROWS = {"n1": "b", "n2": "c", "n3": "d"}
@@ -304,11 +303,13 @@ def test_a_group_does_not_shrink_to_a_damaged_member() -> None:
     """The spare nodes could never copy its row, and the members that return would be learners too."""
     scene = Scene(nodes=4, refill_wait_s=0.5)
     scene.configure(auto_repair=False)
-    damaged, *others = scene.cluster.map().groups["g1"].members
-    scene.damage(damaged.node, "value")
+    for member, key in zip(scene.cluster.map().groups["g1"].members, ROWS.values(), strict=True):
+        scene.damage(member.node, "value", key)
     scene.scrub()
-    for member in others:
-        scene.faults.take_away(scene.cluster.peers[member.node])
+    group = scene.cluster.map().groups["g1"]
+    for member in group.members:
+        if member.node != group.primary:
+            scene.faults.take_away(scene.cluster.peers[member.node])
     scene.rest(8000)
     assert len(scene.cluster.map().groups["g1"].members) > 1
 
@@ -362,19 +363,18 @@ def test_a_late_reply_of_the_store_does_not_reset_a_recalled_disk(monkeypatch: p
     assert not scene.resets
 
 
-def test_a_node_reads_the_map_again_if_the_store_fails_to_confirm_its_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_reads_the_map_again_if_a_change_has_overtaken_its_read(monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Scene()
-    node = scene.cluster.nodes[1]
-
-    def fail(request: StoreGet | StoreCas) -> None:
-        node.receive(node.life, Stored(request.correlation, failure="no answer"))
-
+    node, held = scene.cluster.nodes[1], list[Stored]()
     scene.damage("n2", "value")
-    with monkeypatch.context() as outage:
-        outage.setattr(node, "_ask_store", fail)
-        scene.scrub()
-        scene.reach("n2", "resetting")
-        scene.rest(3000)
+    scene.cluster.order(scene.client, "scrub", begin=True)
+    scene.reach("n2", "resetting")
+    with monkeypatch.context() as delay:
+        delay.setattr(node, "_ask_store", lambda request: held.append(scene.cluster.store.read_now(request)))
+        scene.until(lambda: bool(held), "its read")
+        scene.configure(scrub_interval_s=0)
+    assert not scene.resets
+    node.receive(node.life, held[0])
     scene.repaired("n2")
 
 
