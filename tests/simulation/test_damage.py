@@ -103,7 +103,8 @@ def test_a_read_that_meets_damage_is_answered_by_the_next_primary() -> None:
     scene.repaired("n1")
 
 
-@pytest.mark.parametrize("kind", ["head", slow("history"), slow("missing")])
+@pytest.mark.parametrize("kind", ["head", "history", "missing"])
+@pytest.mark.slow
 def test_a_scrub_finds_the_damage_of_a_follower(kind: str) -> None:
     scene = Scene()
     scene.damage("n2", kind)
@@ -117,6 +118,7 @@ def test_a_node_that_cannot_run_is_repaired() -> None:
     scene.repaired("n1")
 
 
+@pytest.mark.slow
 def test_the_cluster_scrubs_by_itself_again_and_again() -> None:
     scene = Scene(scrub_after_s=0)
     scene.configure(scrub_interval_s=1)
@@ -169,6 +171,7 @@ def test_without_a_majority_nothing_is_repaired_or_backed_up() -> None:
     assert "may be the right one" in scene.obstacle("n1")
 
 
+@pytest.mark.slow
 def test_members_that_are_known_to_lack_a_row_do_not_outvote_the_one_that_has_it() -> None:
     scene = Scene()
     scene.configure(auto_repair=False)
@@ -218,7 +221,7 @@ def all_nodes_are_damaged(kind: str = "value") -> None:
     scene.repaired(*ROWS)
 
 
-@pytest.mark.parametrize("kind", ["value", "missing", slow("head")])
+@pytest.mark.parametrize("kind", ["value", slow("missing"), slow("head")])
 def test_damage_in_different_rows_of_all_nodes_is_repaired(kind: str) -> None:
     all_nodes_are_damaged(kind)
 
@@ -235,10 +238,12 @@ def a_second_damage() -> None:
     scene.until(lambda: scene.resets == ["n2", "n2"], "the end of the pause")
 
 
+@pytest.mark.slow
 def test_a_node_that_is_damaged_again_waits() -> None:
     a_second_damage()
 
 
+@pytest.mark.slow
 def test_without_auto_repair_a_damaged_primary_only_steps_down_and_remembers_its_damage() -> None:
     scene = Scene()
     scene.configure(auto_repair=False)
@@ -269,11 +274,12 @@ def another_node_dies(step: str = "waiting") -> None:
     scene.repaired("n2")
 
 
-@pytest.mark.parametrize("step", ["waiting", "leaving", slow("resetting"), slow("copying")])
+@pytest.mark.parametrize("step", ["waiting", slow("leaving"), slow("resetting"), slow("copying")])
 def test_another_node_dies_during_a_repair(step: str) -> None:
     another_node_dies(step)
 
 
+@pytest.mark.slow
 def test_no_node_is_reset_during_a_handoff() -> None:
     scene = Scene()
     scene.is_lost = lambda _, fields: (fields.get("type"), fields.get("group")) == ("ranges", "g2")
@@ -287,6 +293,7 @@ def test_no_node_is_reset_during_a_handoff() -> None:
     assert scene.value("p") == b"first"
 
 
+@pytest.mark.slow
 def test_no_handoff_begins_while_a_member_lacks_rows() -> None:
     scene = Scene()
     scene.configure(auto_repair=False)
@@ -299,6 +306,7 @@ def test_no_handoff_begins_while_a_member_lacks_rows() -> None:
     scene.end()
 
 
+@pytest.mark.slow
 def test_a_group_does_not_shrink_to_a_damaged_member() -> None:
     """The spare nodes could never copy its row, and the members that return would be learners too."""
     scene = Scene(nodes=4, refill_wait_s=0.5)
@@ -314,6 +322,7 @@ def test_a_group_does_not_shrink_to_a_damaged_member() -> None:
     assert len(scene.cluster.map().groups["g1"].members) > 1
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_continues_at_each_step() -> None:
     scene = Scene()
     (coordinator,) = scene.cluster.coordinators
@@ -347,6 +356,7 @@ def test_a_forged_change_of_the_map_resets_nothing() -> None:
     a_forged_change()
 
 
+@pytest.mark.slow
 def test_a_late_reply_of_the_store_does_not_reset_a_recalled_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Scene()
     node, store = scene.cluster.nodes[1], scene.cluster.store
@@ -363,6 +373,7 @@ def test_a_late_reply_of_the_store_does_not_reset_a_recalled_disk(monkeypatch: p
     assert not scene.resets
 
 
+@pytest.mark.slow
 def test_a_node_reads_the_map_again_if_a_change_has_overtaken_its_read(monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Scene()
     node, held = scene.cluster.nodes[1], list[Stored]()
@@ -391,6 +402,7 @@ def the_check_is_late() -> None:
     assert not scene.disk("n1").old_files
 
 
+@pytest.mark.slow
 def test_the_old_files_are_deleted_only_after_the_check() -> None:
     the_check_is_late()
 
