@@ -40,7 +40,6 @@ KNOBS = {
     "scrub_urgent_share": 1,
     "heartbeat_good_min": 1,
     "step_retry_ms": 100,
-    "snapshot_retry_ms": 500,
 }
 """Reads go to the disk, a repair needs a snapshot, and nothing waits long."""
 _RESTART_S = 0.2
