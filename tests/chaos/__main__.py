@@ -91,6 +91,10 @@ async def chaos(
     - Disks on FUSE, which needs root: hang-primary-disk, hang-follower-disk, slow-primary-disk (2 s per fsync),
       power-loss (one node), power-loss-all
     - The primary forgets writes that only one follower has too, and that follower returns last: damage-log, older-image
+    - Flipped bits, zeroed or swapped blocks, or a truncation in a file of one node: damage-stopped, damage-running.
+      Its records are changed or deleted through DuckDB: edit-rows
+
+    Scrubs run throughout. A report of damage that no fault has caused is a violation.
 
     Examples:
 
@@ -168,7 +172,7 @@ def _write(option: str, path: Path, text: str) -> None:
 def _print_report(call: Call, document: dict[str, Any], path: Path) -> None:
     if call.out.as_json:
         return call.out.document(document)
-    names = ["fault", "operations", "acknowledged", "unmet", "refused", "indefinite"]
+    names = ["fault", "operations", "acknowledged", "unmet", "refused", "indefinite", "scrubs"]
     times = ["accepted p50 s", "p99", "max", "standstill max s"]
     rows = [
         [*(f[n] for n in names), *f["accepted_s"].values(), f["standstill_s_max"], f["lost"], len(f["violations"])]

@@ -22,7 +22,7 @@ from bus_kv.local.nats_program import NatsServerError
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, to_document
-from bus_kv.protocol.status import AMNESIA_TROUBLE
+from bus_kv.protocol.status import AMNESIA_TROUBLE, DAMAGE_TROUBLE, DISPUTE_REASON
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.subjects import Subjects
@@ -33,7 +33,7 @@ from tests.support.faultfs import FaultyDisk
 from tests.support.nats_cluster import NatsCluster
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from bus_kv.client.client import Client
@@ -44,6 +44,11 @@ FAILURES = (BusKVError, NatsServerError, TimeoutError)
 WHOLE_DEADLINE_S = 180.0
 _POLL_S = 0.05
 _HEALTH_PAUSE_S = 0.5
+_SCRUB_PAUSE_S = 1.0
+_OWN_REPORTS = {AMNESIA_TROUBLE: AMNESIA_TROUBLE, DAMAGE_TROUBLE: f"this node {DAMAGE_TROUBLE}"}
+"""A trouble in health -> what the node itself logs."""
+_KNOBS = {"repair_pause_s": 0.001}
+"""A run damages the same node more than once."""
 _REQUEST_TIMEOUT_S = 2.0
 _LEADER_DEADLINE_S = 20.0
 _ORDER_DEADLINE_S = 60.0
@@ -94,8 +99,9 @@ class ChaosCluster(LocalCluster):
         shards: int = 1,
         groups: int = 1,
         knobs: Mapping[str, float] | None = None,
+        seed: str = "",
     ) -> None:
-        super().__init__(folder, nodes=nodes, connection=ConnectOptions(), knobs=knobs)
+        super().__init__(folder, nodes=nodes, connection=ConnectOptions(), knobs={**_KNOBS, **(knobs or {})})
         self._servers = servers
         assert len(self._servers) == 1 or not links
         self._has_links = links
@@ -109,11 +115,19 @@ class ChaosCluster(LocalCluster):
         self._has_fuse = fuse
         self.faulty_disks: dict[str, FaultyDisk] = {}
         """With `fuse`, the data directory of each node."""
+        self.seed = seed
+        """Determines the damage to files."""
         self.variants = itertools.count()
         """Numbers the strikes of a fault that has variants."""
         self.may_forget: set[str] = set()
         """The nodes whose logs a fault has shortened."""
+        self.damaged: set[str] = set()
+        """The nodes whose files a fault has damaged."""
+        self.scrubs = 0
+        """The scrubs that have ended."""
         self._health_reasons: set[str] = set()
+        self._scrub_results: set[tuple[tuple[str, ...], bool]] = set()
+        """The nodes that a scrub has blamed, and whether it found a dispute."""
 
     # ---- start and stop ----
 
@@ -261,7 +275,7 @@ class ChaosCluster(LocalCluster):
     # ---- health ----
 
     async def wait_whole(self, db: Client) -> None:
-        """Wait until all nodes are up, all groups are complete and active, and no move is in progress.
+        """Wait until all nodes are up, all groups are complete and active, and no move or repair is in progress.
 
         Raises ClusterError on timeout, naming the remaining problems and the processes that have exited.
         """
@@ -269,14 +283,16 @@ class ChaosCluster(LocalCluster):
         try:
             async with asyncio.timeout(WHOLE_DEADLINE_S):
                 while problems:
-                    problems = await self._problems(db)
+                    problems = await self.problems(db)
                     await asyncio.sleep(_POLL_S)
         except TimeoutError:
             reasons = "; ".join([problems, *self.obituaries().values()])
             raise ClusterError(f"not healthy after {WHOLE_DEADLINE_S:.0f} s: {reasons}") from None
 
-    def has_reported_amnesia(self, node: str) -> bool:
-        return AMNESIA_TROUBLE in self.children[node].log_path.read_text()
+    def has_reported_trouble(self, node: str) -> bool:
+        """Return whether the node has reported amnesia or damage."""
+        log = self.children[node].log_path.read_text(errors="replace")
+        return any(line in log for line in _OWN_REPORTS.values())
 
     async def watch_health(self, db: Client) -> None:
         """Collect the reasons that health gives, until cancelled."""
@@ -285,23 +301,52 @@ class ChaosCluster(LocalCluster):
                 self._health_reasons.update((await db.health()).reasons)
             await asyncio.sleep(_HEALTH_PAUSE_S)
 
-    def false_alarms(self) -> list[str]:
-        """Return a violation for each report of amnesia about a node whose log no fault has shortened."""
-        intact = [node for node in self.node_ids if node not in self.may_forget]
-        reports = [
-            f"the log of {node} says that it {AMNESIA_TROUBLE}" for node in intact if self.has_reported_amnesia(node)
-        ]
-        reports += [text for text in self._health_reasons for node in intact if f"{node} {AMNESIA_TROUBLE}" in text]
-        return [f"false alarm: {report}" for report in reports]
+    async def keep_scrubbing(self, db: Client) -> None:
+        """Begin a scrub whenever the last one has ended, and collect the results, until cancelled."""
+        while True:
+            with suppress(BusKVError):
+                scrub = (await db.scrub(begin=False)).scrub
+                self._scrub_results |= {(g.damaged + g.outvoted, g.is_disputed) for g in scrub.groups.values()}
+                if not scrub.is_running:
+                    self.scrubs = scrub.number
+                    await db.scrub()
+            await asyncio.sleep(_SCRUB_PAUSE_S)
 
-    async def _problems(self, db: Client) -> str:
+    def false_alarms(self) -> list[str]:
+        """Return a violation for each report of amnesia, damage or a dispute that no fault explains."""
+        logs = {id: child.log_path.read_text(errors="replace") for id, child in self.children.items()}
+        reports = [*self._health_reasons, *[f"a scrub says that {text}" for text in self._scrub_verdicts()]]
+        return false_alarms(logs, reports, self.may_forget | self.damaged)
+
+    def _scrub_verdicts(self) -> Iterator[str]:
+        for nodes, is_disputed in sorted(self._scrub_results):
+            yield from (f"node {node} {DAMAGE_TROUBLE}" for node in nodes)
+            if is_disputed:
+                yield f"a group {DISPUTE_REASON}"
+
+    async def problems(self, db: Client) -> str:
         """Describe the problems that the map shows; "" if there are none."""
         try:
             map = await db.map()
+            repairs = (await db.scrub(begin=False)).repairs if self.damaged or self.may_forget else {}
         except BusKVError as error:
             return str(error)
         problems = [*why_not_settled(map), *[f"{n.id} is {n.state}" for n in map.nodes if n.state != "up"]]
+        problems += [f"the repair of {id} is {r.step} {r.obstacle}" for id, r in repairs.items() if r.is_open]
         return "; ".join(problems if map.groups else ["no group"])
+
+
+def false_alarms(logs: Mapping[str, str], reports: Sequence[str], harmed: Collection[str]) -> list[str]:
+    """`logs` has the output of each process, and `reports` what health and scrubs have said.
+
+    A fault damages one node at a time, so a dispute is always a false alarm.
+    """
+    alarms = [report for report in reports if DISPUTE_REASON in report]
+    for node in sorted(logs.keys() - harmed):
+        for trouble, line in _OWN_REPORTS.items():
+            alarms += [f"the log of {node} says that it {trouble}"] if line in logs[node] else []
+            alarms += [report for report in reports if f"{node} {trouble}" in report]
+    return [f"false alarm: {alarm}" for alarm in alarms]
 
 
 async def order(db: Client, verb: str, fields: dict[str, Any]) -> None:

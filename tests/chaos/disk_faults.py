@@ -1,8 +1,12 @@
-"""Faults of disks: they hang, are slow, lose power, or forget the end of a log. Strikes use the variants in turn."""
+"""Faults of disks: they hang, are slow, lose power, forget the end of a log, or damage files.
+
+Strikes use the variants in turn.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import random
 import shutil
 import sqlite3
 import struct
@@ -16,6 +20,7 @@ from bus_kv.local.cluster import ClusterError
 from bus_kv.protocol.status import SLOW_DISK
 from nodes.storage.log import LOG_NAME, START_EMPTY
 from tests.chaos.cluster import in_time
+from tests.chaos.damage import Harmed, damage_file, edit_row
 from tests.support.faultfs import ALL_IO, FSYNCS
 
 if TYPE_CHECKING:
@@ -37,6 +42,7 @@ _QUIET_S = 0.5
 _LATER_S = 20.0
 """Time for which the only intact copy stays away. It is longer than any wait for a missing member."""
 _POLL_S = 0.05
+_KEY = b"disk-faults"
 _WAL_HEADER = struct.Struct(">8xI4x8s8x")
 """Page size and salts."""
 _SALTS_OFFSET, _FRAME_HEADER_BYTES = 16, 24
@@ -96,6 +102,89 @@ async def without_power(cluster: ChaosCluster, names: list[str]) -> AsyncIterato
     await asyncio.gather(*map(cluster.restart, names))
 
 
+# ---- damaged files ----
+
+
+@asynccontextmanager
+async def damaged_while_stopped(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    (name,), variant = names, next(cluster.variants)
+    await (cluster.children[name].stop() if variant % 2 else cluster.kill(name))
+    async with _repaired(cluster, name):
+        _note(cluster, name, damage_file(cluster.folder / name, _random(cluster, variant)))
+        yield
+        await cluster.restart(name)
+
+
+@asynccontextmanager
+async def damaged_while_running(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """A running node never reads some of its bytes. So restart it, or their damage would add to the next strike."""
+    (name,) = names
+    async with _repaired(cluster, name):
+        _note(cluster, name, damage_file(cluster.folder / name, _random(cluster, next(cluster.variants))))
+        yield
+        await _until_scrubbed(cluster, name)
+        await cluster.restart(name)
+
+
+@asynccontextmanager
+async def with_edited_rows(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """Change or delete a record that the load leaves alone, because only a comparison has to find a missing one."""
+    (name,), variant = names, next(cluster.variants)
+    async with bus_kv.connect(options=cluster.connection) as db, in_time("three nodes accepted no write"):
+        await _write(db)
+    await _until_scrubbed(cluster, name)  # a comparison flushes the record
+    await cluster.children[name].stop()
+    async with _repaired(cluster, name):
+        repairs = _repairs_of(cluster, name)
+        _note(cluster, name, edit_row(cluster.folder / name, _KEY, deletes=variant % 2 == 1))
+        yield
+        await cluster.restart(name)
+    if _repairs_of(cluster, name) == repairs:
+        raise ClusterError(f"{name} has a wrong record, and was not repaired")
+
+
+@asynccontextmanager
+async def _repaired(cluster: ChaosCluster, name: str) -> AsyncIterator[None]:
+    """The block damages the node. Then wait until a scrub has checked it, and any repair has ended."""
+    cluster.damaged.add(name)
+    cluster.disks.before_wipe(name)
+    cluster.disks.blocked.add(name)  # a damaged log may give any answer
+    try:
+        yield
+        await _until_scrubbed(cluster, name)
+    finally:
+        cluster.disks.blocked.remove(name)
+
+
+async def _until_scrubbed(cluster: ChaosCluster, name: str) -> None:
+    """Wait for a clean scrub that has begun while the cluster was whole. Restart the node if it exits."""
+    async with bus_kv.connect(options=cluster.connection) as db, in_time(f"no scrub has found {name} intact"):
+        wanted = 0
+        while True:
+            await asyncio.sleep(10 * _POLL_S)
+            if not cluster.children[name].is_running:
+                await cluster.restart(name)
+            with suppress(BusKVError):
+                groups = (scrub := (await db.scrub(begin=False)).scrub).groups.values()
+                if await cluster.problems(db) or not wanted:
+                    wanted = scrub.number + 1
+                elif all(g.number >= wanted and not g.damaged and len(g.agreed) > 2 for g in groups):
+                    return
+
+
+def _random(cluster: ChaosCluster, variant: int) -> random.Random:
+    return random.Random(f"{cluster.seed}/{variant}")
+
+
+def _note(cluster: ChaosCluster, name: str, harmed: Harmed) -> None:
+    with (cluster.folder / "damages.txt").open("a") as file:
+        file.write(f"{name}: {harmed}\n")
+
+
+def _repairs_of(cluster: ChaosCluster, name: str) -> int:
+    return cluster.children[name].log_path.read_text(errors="replace").count("moved the damaged files")
+
+
 # ---- logs that forget their end ----
 
 
@@ -130,7 +219,7 @@ async def with_older_image(cluster: ChaosCluster, names: list[str]) -> AsyncIter
     shutil.rmtree(data)
     image.rename(data)
     async with _follower_returns_last(cluster, primary, follower, behind):
-        if not cluster.has_reported_amnesia(primary):
+        if not cluster.has_reported_trouble(primary):
             raise ClusterError(f"{primary} has not noticed that its directory is an older copy")
         yield
 
@@ -169,7 +258,7 @@ async def _write(db: Client) -> None:
     """Return when a write at QUORUM is acknowledged."""
     while True:
         with suppress(BusKVError):
-            await db.put("disk-faults", "")
+            await db.put(_KEY, "")
             return
         await asyncio.sleep(_POLL_S)
 

@@ -422,5 +422,8 @@ FAULTS: dict[str, Fault] = {
         Fault("power-loss-all", _nodes, disk_faults.without_power, is_tolerated=False, fuse=True),
         Fault("damage-log", _primary_first, disk_faults.with_damaged_log, is_tolerated=False),
         Fault("older-image", _primary_first, disk_faults.with_older_image, is_tolerated=False),
+        Fault("damage-stopped", _node, disk_faults.damaged_while_stopped),
+        Fault("damage-running", _node, disk_faults.damaged_while_running),
+        Fault("edit-rows", _node, disk_faults.with_edited_rows),
     )
 }

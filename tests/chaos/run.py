@@ -106,6 +106,7 @@ class Report:
     handoffs: dict[int, SeenHandoff] = field(default_factory=dict)
     disks: Disks | None = None
     readers: Readers | None = None
+    scrubs: int = 0
 
     def count(self, *outcomes: Outcome) -> int:
         return sum(call.outcome in outcomes for call in self.calls)
@@ -165,6 +166,7 @@ class Report:
             "disks_counted": self.disks.counted if self.disks else 0,
             "watched": len(self.readers.watched) if self.readers else 0,
             "backups": len(self.readers.backups) if self.readers else 0,
+            "scrubs": self.scrubs,
             "handoffs": self.handoff_waits(),
             "judged": self.verdict is not None,
             "lost": self.verdict.lost if self.verdict else None,
@@ -236,11 +238,12 @@ class Trial:
             shards=self._plan.shards,
             groups=self._plan.groups,
             knobs=self._plan.knobs,
+            seed=f"{self._plan.seed}/{self._fault.name}",
         )
         self.report.handoffs = cluster.events.handoffs
         self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
         async with cluster, bus_kv.connect(options=cluster.connection, knobs=_PATIENT) as db, AsyncExitStack() as stack:
-            watching = asyncio.create_task(cluster.watch_health(db))
+            watchers = [asyncio.create_task(watch(db)) for watch in (cluster.watch_health, cluster.keep_scrubbing)]
             try:
                 await cluster.wait_whole(db)
                 if readers := self.report.readers:
@@ -252,10 +255,11 @@ class Trial:
             except FAILURES as error:
                 return str(error) or type(error).__name__
             finally:
-                self._false_alarms = cluster.false_alarms()
-                while not watching.done():  # `wait_for` of Python 3.11 can swallow a cancellation
-                    watching.cancel()
-                    await asyncio.wait([watching], timeout=1)
+                self._false_alarms, self.report.scrubs = cluster.false_alarms(), cluster.scrubs
+                for watcher in watchers:
+                    while not watcher.done():  # `wait_for` of Python 3.11 can swallow a cancellation
+                        watcher.cancel()
+                        await asyncio.wait([watcher], timeout=1)
 
     async def _run_load(self, cluster: ChaosCluster, db: Client) -> Evidence:
         async with self._load.running(cluster.connection, cluster.node_ids if self._fault.strands_primary else ()):
