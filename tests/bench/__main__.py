@@ -38,6 +38,7 @@ from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.hot_key import measure_hot_key
+from tests.bench.integrity import measure_release, measure_scrub
 from tests.bench.machines import measure_machines
 from tests.bench.move import measure_copy, measure_moves
 from tests.bench.regions import measure_regions
@@ -73,6 +74,8 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "backup": (measure_backup, _PUT),
     "backup-sql": (measure_backup_sql, _PUT),
     "size": (measure_size, _PUT),
+    "release": (measure_release, _PUT_GET),
+    "scrub": (measure_scrub, _PUT),
     "failover": (measure_failovers, _PUT),
     "disks": (measure_disks, _PUT),
     "machines": (measure_machines, _PUT),
@@ -131,6 +134,8 @@ async def experiment(
     - backup-sql: queries over backups of JSON orders and on the nodes, and the cost of --details and --history.
     - size (Linux): a node with --keys keys against one with --small-keys. It shows the CPU time per call, disk, memory,
       and the time from kill -9 until the node answers again.
+    - release (Linux, Go): the CPU time of all nodes per put and per get from disk, against the last release.
+    - scrub (Linux): the p99 of puts during `bus-kv scrub`, and without. Scrubs follow each other for --seconds.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
       an acknowledgement, and the share of the later puts that get one.
     - disks (Linux, FUSE): the longest pause of eight Python callers when the primary's disk hangs or takes 2 s per
@@ -151,6 +156,8 @@ async def experiment(
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
     - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
+    - `python -m tests.bench release --rounds 4`
+    - `python -m tests.bench scrub --keys 300000 --seconds 5 --rounds 4`
     - `python -m tests.bench sql --keys 3000000`
     - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
     """
@@ -169,7 +176,7 @@ async def experiment(
         raise UsageError(f"{name} picks keys uniformly: omit --distribution")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
-    if name in ("idle", "watchers", "sessions", "size") and not cpu.is_available():
+    if name in ("idle", "watchers", "sessions", "size", "release", "scrub") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
     if name == "compression" and not shutil.which("ss"):
         raise CommandFailed("UNSUPPORTED", "compression needs Linux and its program ss: apt-get install iproute2")

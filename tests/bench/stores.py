@@ -43,7 +43,7 @@ PROGRAMS = {ETCD: "etcd", REDIS: "redis-server"}
 
 _LOAD = Path(__file__).parent / "load"
 _HOST = "127.0.0.1"
-_FLUSH_DUE_S = 1.5 * Knobs().flush_interval_ms / 1000
+FLUSH_DUE_S = 1.5 * Knobs().flush_interval_ms / 1000
 """The members of a group take turns, so a write waits up to one and a half intervals for its flush."""
 _QUIET_S, _QUIET_CORES, _QUIET_DEADLINE_S = 0.3, 0.15, 30.0
 """A store is quiet if it uses less than this share of a core for this long. Heartbeats stay below it."""
@@ -168,7 +168,7 @@ async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> A
     """
     if not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", "this benchmark needs Linux: it reads CPU times from /proc")
-    stores = Stores(plan, await _build_generator(setup, [peer.lower() for peer in peers if peer in PROGRAMS]))
+    stores = Stores(plan, await build_generator(setup, [peer.lower() for peer in peers if peer in PROGRAMS]))
     setup.note(f"starting {', '.join([BUS_KV, *peers])} in {setup.folder}, with {plan.keys:,} keys")
     async with AsyncExitStack() as stack:
         guard = await stack.enter_async_context(Guard())
@@ -189,7 +189,7 @@ async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> A
         (group,) = (await stores.db.call("map", {}))["groups"]
         near = cluster.servers[group["primary"]]
         addresses = sorted(servers.urls, key=lambda url: url != near)  # the report relies on this order
-        stores.by_name[BUS_KV] = Store(BUS_KV, bus_kv.__version__, "plain", addresses, pids, _FLUSH_DUE_S)
+        stores.by_name[BUS_KV] = Store(BUS_KV, bus_kv.__version__, "plain", addresses, pids, FLUSH_DUE_S)
         await stores.fill(stores.by_name[BUS_KV], plan.keys)
 
         for peer in peers:
@@ -218,7 +218,7 @@ class _SpreadCluster(LocalCluster):
             self._connection = options
 
 
-async def _build_generator(setup: Setup, tags: list[str]) -> Path:
+async def build_generator(setup: Setup, tags: list[str]) -> Path:
     advice = "install Go 1.26 or later (https://go.dev/dl). `bus-kv bench` measures the Python client without it"
     if shutil.which("go") is None:
         raise CommandFailed("UNSUPPORTED", f"the load generator needs Go: {advice}")
