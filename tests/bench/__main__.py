@@ -156,8 +156,8 @@ async def experiment(
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
     - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
-    - `python -m tests.bench release --rounds 4`
-    - `python -m tests.bench scrub --keys 300000 --seconds 5 --rounds 4`
+    - `python -m tests.bench release --rounds 4 --seconds 2 --warmup 0`
+    - `python -m tests.bench scrub --keys 200000 --rounds 3`
     - `python -m tests.bench sql --keys 3000000`
     - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
     """
