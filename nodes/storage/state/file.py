@@ -65,7 +65,7 @@ UNDO_SUFFIX = ".undo"
 UNFINISHED_SUFFIX = ".undo.new"
 _ID_BYTES = 8
 WAL_SUFFIXES = (".wal", ".wal.checkpoint", ".wal.recovery")
-SUFFIXES = ("", *WAL_SUFFIXES, UNDO_SUFFIX)
+SUFFIXES = ("", *WAL_SUFFIXES, UNDO_SUFFIX, BLOCKS_SUFFIX)
 _KEYED_TABLES = (*HISTORY, "purges")
 """The tables whose rows die with their range. A tombstone that stayed could hide the rows of a new one."""
 

@@ -138,9 +138,10 @@ def test_a_torn_checkpoint_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     keep, forget = Undo.keep, Undo.forget
 
-    def keep_and_copy(undo: Undo, db: Any) -> None:
-        keep(undo, db)
+    def keep_and_copy(undo: Undo, db: Any) -> list[int]:
+        kept = keep(undo, db)
         shutil.copytree(data, before)
+        return kept
 
     def copy_and_forget(undo: Undo) -> None:
         shutil.copytree(data, after)
@@ -152,7 +153,7 @@ def test_a_torn_checkpoint_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyP
     state.do(writer.flush(puts([b"%d" % i for i in range(500, 1500)])))
     state.store.close()
     monkeypatch.undo()
-    assert [path.name for path in data.iterdir()] == [FILE]
+    assert {path.name for path in data.iterdir()} == {FILE, f"{FILE}.blocks"}
     shutil.copytree(before, data, dirs_exist_ok=True)
     tear(data / FILE, (after / FILE).read_bytes())
     state = State(data)
@@ -538,7 +539,7 @@ def test_leftovers_of_a_killed_process_are_removed(stopped: Path) -> None:
     (stopped / f"{FILE}.new").write_bytes(b"half")
     (stopped / "state.tmp").mkdir()
     open_state(stopped).close()
-    assert [path.name for path in stopped.iterdir()] == [FILE]
+    assert {path.name for path in stopped.iterdir()} == {FILE, f"{FILE}.blocks"}
 
 
 def test_a_damaged_file_is_set_aside_and_recreated(stopped: Path) -> None:
@@ -548,7 +549,7 @@ def test_a_damaged_file_is_set_aside_and_recreated(stopped: Path) -> None:
     assert set_aside(stopped) == stopped / f"{FILE}.1.damaged"
     names = {path.name for path in stopped.iterdir()}
     aside = f"{FILE}.1.damaged"
-    assert names == {aside, f"{aside}.wal", f"{aside}.undo"}
+    assert names == {aside, f"{aside}.wal", f"{aside}.undo", f"{aside}.blocks"}
     state = State(stopped)
     assert state.store.marks() == {}
     state.do(Writer().flush(puts([b"k"])))
