@@ -11,7 +11,8 @@ import duckdb
 from nodes.storage.end_marker import MARKER_NAME
 from nodes.storage.log import LOG_NAME
 from nodes.storage.schema import quoted
-from nodes.storage.state.file import BLOCK_BYTES, HEADERS_BYTES, ROW_GROUP_ROWS, STATE_NAME
+from nodes.storage.state.blocks import BLOCK_BYTES, HEADERS_BYTES
+from nodes.storage.state.file import ROW_GROUP_ROWS, STATE_NAME
 from tests.support.damage import FRAME_BYTES, HEADER_BYTES, PAGE_BYTES, WAL
 
 if TYPE_CHECKING:
