@@ -122,7 +122,8 @@ class Snapshots(TimedComponent):
         transfer.request_number, transfer.requested_ns = transfer.request_number + 1, self._node.now_ns
         last = (transfer.mark.epoch, transfer.mark.last) if transfer.mark else None
         source = transfer.asked = transfer.next_source()
-        request = FetchChunk(group, *transfer.attempt, source.incarnation, last, transfer.detached, transfer.cursor)
+        part, is_stand_in = transfer.detached, transfer.failures > 0
+        request = FetchChunk(group, *transfer.attempt, source.incarnation, last, part, transfer.cursor, is_stand_in)
         self._calls.ask(source.node, request, bind(self._on_reply, transfer, transfer.request_number))
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
         self.timers.start(group, self._node.now_ns + retry_ns, partial(self._request_again, group))
@@ -157,7 +158,9 @@ class Snapshots(TimedComponent):
             reply(Trimmed())
             return
         last = request.last or (mark.epoch, mark.last)
-        query = SnapshotRead(detached or replica.id, last, request.place, self._node.sizes.entry)
+        # A longer chunk could pass over a record that is missing here, and that the other member can read.
+        is_one_row = request.is_stand_in and replica.differs and (request.place or ("kv",))[0] == "kv"
+        query = SnapshotRead(detached or replica.id, last, request.place, 1 if is_one_row else self._node.sizes.entry)
         self._disk.query(query, lambda read: self._send_chunk(replica, detached, mark, reply, read))
 
     def _send_chunk(

@@ -226,6 +226,19 @@ def test_damage_in_different_rows_of_all_nodes_is_repaired(kind: str) -> None:
     all_nodes_are_damaged(kind)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("unreadable", "missing"), ["bc", "cd"])
+def test_a_member_that_stands_in_does_not_hide_a_row_that_it_lacks(unreadable: str, missing: str) -> None:
+    scene = Scene()
+    scene.configure(auto_repair=False)
+    scene.damage("n1", "value", unreadable)
+    scene.damage_at_start("n2", "missing", missing)
+    scene.until(lambda: scene.step("n2") == "waiting" and scene.is_member(scene.cluster.nodes[1]), "its return")
+    scene.faults.replace_disk(scene.cluster.nodes[2])
+    scene.until(lambda: scene.is_member(scene.cluster.nodes[2]), "the copy")
+    assert scene.cluster.token_of(missing.encode()) in scene.disk("n3").state.group("g1").rows
+
+
 # ---- what a repair waits for ----
 
 

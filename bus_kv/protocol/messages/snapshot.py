@@ -70,3 +70,5 @@ class FetchChunk(FromReplica[SnapshotChunk | Trimmed], tag="snapshot"):
     """The detached range ("part" on the wire) to fetch; empty for the group itself."""
     place: ChunkCursor | None
     """None for the first chunk."""
+    is_stand_in: bool = False
+    """Whether another member could not read this chunk."""

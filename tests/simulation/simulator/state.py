@@ -355,7 +355,7 @@ class Group:
             return StateChunk(cursor[0], b"", None)
         after = cursor[3][0] if cursor[3] else b""
         assert isinstance(after, bytes)
-        page = [key for key in sorted(self.rows) if key > after][:2]
+        page = [key for key in sorted(self.rows) if key > after][: min(query.bytes_max, 2)]
         if bad := self._keys_of({v for v in self.bad_values | self.bad_heads if v <= last}, page):
             page = page[: page.index(bad[0])]
         if not (page or bad or query.cursor) and self.is_miscounted:  # a real snapshot always begins with records
