@@ -11,7 +11,7 @@ import duckdb
 from nodes.storage.end_marker import MARKER_NAME
 from nodes.storage.log import LOG_NAME
 from nodes.storage.schema import quoted
-from nodes.storage.state.blocks import BLOCK_BYTES, HEADERS_BYTES
+from nodes.storage.state.blocks import BLOCK_BYTES, HEADERS_BYTES, block_offset
 from nodes.storage.state.file import ROW_GROUP_ROWS, STATE_NAME
 from tests.support.damage import FRAME_BYTES, HEADER_BYTES, PAGE_BYTES, WAL
 
@@ -101,14 +101,16 @@ def _flip(descriptor: int, at: int, rng: Random) -> None:
 
 
 def flip_in_value(directory: Path, value: bytes, rng: Random) -> Harmed:
-    """Flip a bit of this value wherever the state's file has it. Free blocks may have older copies."""
+    """Flip a bit of the record with this value. The history and free blocks have it too. The node must be stopped."""
+    with duckdb.connect(directory / STATE_NAME, read_only=True) as db:
+        used = "SELECT DISTINCT block_id FROM pragma_storage_info('kv_1') WHERE column_name = 'value' AND block_id >= 0"
+        starts = [block_offset(block) for (block,) in db.execute(used).fetchall()]
     with (directory / STATE_NAME).open("r+b") as file:
-        data, offsets = file.read(), [-1]
-        while (at := data.find(value, offsets[-1] + 1)) >= 0:
-            offsets.append(at)
-            _flip(file.fileno(), at + rng.randrange(len(value)), rng)
-    assert offsets[1:], f"no checkpoint has written {value!r}"
-    return Harmed(STATE_NAME, "bit in a value", f"after bytes {offsets[1:]}")
+        data = file.read()
+        at = max(data.find(value, start, start + BLOCK_BYTES) for start in starts)
+        assert at > 0, f"no checkpoint has written {value!r}"
+        _flip(file.fileno(), at + rng.randrange(len(value)), rng)
+    return Harmed(STATE_NAME, "bit in a value", f"after byte {at}")
 
 
 def edit_row(directory: Path, key: bytes, *, deletes: bool) -> Harmed:

@@ -159,9 +159,10 @@ def test_a_refresh_keeps_a_checksum_right_or_wrong(state: State) -> None:
 # ---- a scrub ----
 
 
-def many(state: State, count: int = 3000) -> tuple[Writer, list[bytes]]:
-    """Write records that fill about twelve blocks, and return their values."""
-    writer, values = Writer(), [random.Random(i).randbytes(500).hex().encode() for i in range(count)]
+def many(state: State, count: int = 3000, is_text: bool = True) -> tuple[Writer, list[bytes]]:
+    """Write records that fill many blocks, and return their values. The history compresses only text."""
+    writer, values = Writer(), [random.Random(i).randbytes(500) for i in range(count)]
+    values = [value.hex().encode() for value in values] if is_text else values
     state.ask(writer.flush(b.Batch(bytes([b.PUT]) * count, tokens(*[b"%05d" % i for i in range(count)]), [*values])))
     return writer, values
 
@@ -266,10 +267,17 @@ def test_sums_differ_only_in_the_bucket_of_a_different_record(tmp_path: Path) ->
 # ---- a copy from damaged sources ----
 
 
-def test_two_sources_with_different_bad_blocks_give_a_whole_copy(tmp_path: Path) -> None:
-    for name, row in (("a", 700), ("b", 1400)):  # within one vector
+@pytest.mark.parametrize(
+    ("count", "is_text", "rows"),
+    [(3000, True, (700, 1400)), (7000, False, (3000, 5200))],
+    ids=["records within one vector", "records and history within one row group"],
+)
+def test_two_sources_with_different_bad_blocks_give_a_whole_copy(
+    tmp_path: Path, count: int, is_text: bool, rows: tuple[int, int]
+) -> None:
+    for name, row in zip("ab", rows, strict=True):
         with running(tmp_path / name) as state:
-            writer, values = many(state)
+            writer, values = many(state, count, is_text)
         flip_value(tmp_path / name / STATE_NAME, values[row])
     mark = writer.on_disk.mark
     with running(tmp_path / "a") as one, running(tmp_path / "b") as other, running(tmp_path / "c") as target:
