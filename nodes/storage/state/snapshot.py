@@ -205,7 +205,9 @@ class ChunkReader:
             # DuckDB skips vectors only by rowid. It would decompress the values of the whole row group.
             rowids = f"SELECT coalesce(min(rowid), 0), coalesce(max(rowid), 0) FROM state.oplog WHERE {wanted}"
             low, high = self._db.execute(rowids, after or []).fetchall()[0]
-            source = source.replace("state.oplog", f"(SELECT *, rowid FROM state.oplog WHERE rowid BETWEEN {low} AND {high})")
+            source = source.replace(
+                "state.oplog", f"(SELECT *, rowid FROM state.oplog WHERE rowid BETWEEN {low} AND {high})"
+            )
         if name in IS_LARGE:
             wanted += f" AND {if_sound(name)}"
         statement = f"SELECT {once} {_SENT} FROM {source} WHERE {wanted} ORDER BY {', '.join(order)}"
