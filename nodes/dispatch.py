@@ -48,7 +48,7 @@ from nodes.groups.failover import Failover
 from nodes.groups.handoff import Handoffs
 from nodes.groups.snapshot import Snapshots
 from nodes.groups.transport import Transport
-from nodes.integrity.scrub import Scrubs
+from nodes.integrity.scrub import Scrubber
 from nodes.kv.index import Index
 from nodes.replica import Replica, Replicas
 from nodes.replication.follower import reply_to_fetch
@@ -71,7 +71,7 @@ class Dispatcher:
     sql: SqlGateway
     feeds: Feeds
     pauses: Pauses
-    scrubs: Scrubs
+    scrubs: Scrubber
     heartbeat: Callable[[bool], Heartbeat]
 
     def on_message(self, message: Received) -> None:

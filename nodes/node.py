@@ -58,7 +58,7 @@ from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.integrity.damage import DamageGuard
-from nodes.integrity.scrub import Scrubs
+from nodes.integrity.scrub import Scrubber
 from nodes.kv.request import ReplyTo
 from nodes.memory import Budget
 from nodes.payload import PayloadLimits
@@ -130,7 +130,7 @@ class NodeMachine(Context):
             self, effects, disk, replicas, self.peers, lambda: self._appended[0][1] if self._appended else 0, self.beat
         )
         self.damage_guard = DamageGuard(self, effects, replicas, self.beat)
-        self._scrubs = Scrubs(self, disk, replicas, self.beat)
+        self._scrubs = Scrubber(self, disk, replicas, self.beat)
         self._slices = Slices(self, calls, self.transport)
         self.requests = Requests(self, effects, disk, replicas, tracer, self.payload, self._slices)
         self.suspicions = Suspicions(self, effects, replicas)
@@ -238,7 +238,7 @@ class NodeMachine(Context):
             case machine.MaintenanceFailed(reason):
                 self._maintenance_failure = reason
                 self._log_problems()
-            case machine.Damaged(damage):
+            case machine.DamageFound(damage):
                 self.damage_guard.report(damage)
             case machine.Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:

@@ -633,7 +633,7 @@ class FilesChecked(NamedTuple):
 
 @dataclass(slots=True)
 class CheckFiles(DiskQuery[FilesChecked]):
-    """Take one short step of a pass over the log and the state. What it finds arrives as `Damaged`."""
+    """Take one short step of a pass over the log and the state. What it finds arrives as `DamageFound`."""
 
     is_first: bool
 

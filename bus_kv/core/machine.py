@@ -114,7 +114,7 @@ class MaintenanceFailed(Struct):
     reason: str
 
 
-class Damaged(Struct):
+class DamageFound(Struct):
     """A read of a file has found wrong contents, or has got an I/O error."""
 
     damage: Damage
@@ -149,7 +149,7 @@ Event: TypeAlias = (
     | Answered
     | FlushStalled
     | MaintenanceFailed
-    | Damaged
+    | DamageFound
     | Checkpointed
     | RowsWanted
 )

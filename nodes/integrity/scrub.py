@@ -23,7 +23,7 @@ PROGRESS_NS = SECOND_NS // 2
 
 
 @dataclass(eq=False)
-class Scrubs(TimedComponent):
+class Scrubber(TimedComponent):
     _disk: NodeDisk
     _replicas: Replicas
     _send_heartbeat: Callable[[], None]

@@ -34,7 +34,7 @@ from typing import Any
 from bus_kv.core import disk
 from bus_kv.core.counters import Durations
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
-from bus_kv.core.machine import AppendCompleted, AppendStalled, Damaged, Event
+from bus_kv.core.machine import AppendCompleted, AppendStalled, DamageFound, Event
 from bus_kv.protocol.amnesia import AMNESIA_FORMAT, NO_END, AmnesiaByGroup, DurableEnd, amnesia_after
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
@@ -325,7 +325,7 @@ class NodeLog:
         except DiskFull as error:
             return read.answer(disk.Failed(str(error)))
         except DamagedFiles as error:
-            self._on_event(Damaged(error.damage))
+            self._on_event(DamageFound(error.damage))
             return read.answer(disk.Failed(error.damage.reason, is_damage=True))
 
     def _read_discarded(self, read: disk.DiscardedRead) -> list[tuple[int, EntryRow]]:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.core.machine import Damaged
+from bus_kv.core.machine import DamageFound
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.integrity import Damage
 from nodes.node import NodeMachine
@@ -213,7 +213,7 @@ def test_a_faulty_disk_is_better_than_no_majority(fault: str) -> None:
         slow_down(story, former, 1.2)
     else:
         former.disk.is_harmed = True
-        former.receive(former.life, Damaged(Damage("unreadable", "I/O error")))
+        former.receive(former.life, DamageFound(Damage("unreadable", "I/O error")))
     assert put_s(story) < 8
     assert members(story) == ["n2", "n3"]
     assert faults(story) == ["n3"] or former.disk.damage

@@ -33,7 +33,7 @@ from bus_kv.core.disk import (
     Sql,
     Watermark,
 )
-from bus_kv.core.machine import Checkpointed, Damaged, MaintenanceFailed, RowsWanted
+from bus_kv.core.machine import Checkpointed, DamageFound, MaintenanceFailed, RowsWanted
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
@@ -120,7 +120,7 @@ class State:
             self.checkpoints.put(event.lasts)
         elif isinstance(event, MaintenanceFailed):
             self.maintenance.put(event)
-        elif isinstance(event, Damaged):
+        elif isinstance(event, DamageFound):
             self.damages.put(event.damage)
         else:
             self.events.put(event)

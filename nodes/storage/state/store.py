@@ -27,7 +27,7 @@ import duckdb
 
 from bus_kv.core import disk
 from bus_kv.core.counters import Durations
-from bus_kv.core.machine import Checkpointed, Damaged, Event, FlushStalled, MaintenanceFailed
+from bus_kv.core.machine import Checkpointed, DamageFound, Event, FlushStalled, MaintenanceFailed
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS, Knobs
 from bus_kv.protocol.integrity import CHECKSUM_FORMAT, Damage
@@ -266,7 +266,7 @@ class StateStore:
 
     def _report(self, damage: Damage) -> None:
         self._is_damaged = True
-        self._on_event(Damaged(damage))
+        self._on_event(DamageFound(damage))
 
     def _offer(self, query: Read, queue: SimpleQueue[Item], item: Item, items_max: int) -> None:
         if queue.qsize() < items_max:

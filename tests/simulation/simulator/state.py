@@ -38,7 +38,7 @@ from bus_kv.core.disk import (
     Unread,
     Watermark,
 )
-from bus_kv.core.machine import Checkpointed, Damaged, FlushStalled
+from bus_kv.core.machine import Checkpointed, DamageFound, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.integrity import Damage
@@ -444,7 +444,7 @@ class State:
                 reply = effect.answer(Failed("no such detached range"))
             else:
                 if self.group(name).meets_damage(effect):
-                    self._notify(Damaged(UNREADABLE))
+                    self._notify(DamageFound(UNREADABLE))
                 reply = self.group(name).answer(effect)
                 if self._random.random() < 0.002:
                     reply = effect.answer(Failed("unreadable just now"))
@@ -460,9 +460,9 @@ class State:
         def look() -> None:
             groups = self.groups.values() if life == self._life and steps == CHECK_STEPS else ()
             if wrong := [key for group in groups for key in group.wrong_keys()]:
-                self._notify(Damaged(UNREADABLE))
+                self._notify(DamageFound(UNREADABLE))
             if groups and (damage := self._miscount()):
-                self._notify(Damaged(damage))
+                self._notify(DamageFound(damage))
             self._tell(life, check.answer(FilesChecked(steps / CHECK_STEPS, wrong, took_ns)))
 
         self._world.after(took_ns, look)
@@ -501,7 +501,7 @@ class State:
             return
         effect = self._flushes[0]
         if self._is_stuck(effect):
-            self._notify(Damaged(Damage("differs", "a key that the log creates exists")))
+            self._notify(DamageFound(Damage("differs", "a key that the log creates exists")))
             self._notify(FlushStalled("it is damaged"))
             return
         is_chunk = isinstance(effect, Load) and bool(effect.table)
