@@ -16,10 +16,12 @@ from dataclasses import replace
 
 from bus_kv.protocol.integrity import CHECKSUM_FORMAT, Repair, RepairStep, Scrub
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, majority
+from coordinator.groups.scrub import is_scrubbed
 from coordinator.view import ClusterView
 
 DISK_FRACTION_MAX = 0.5
 """The old files stay until the copy is checked, so the disk needs room for both."""
+SCRUB_WAIT_MS = 600_000
 
 
 def with_repairs(map: ShardMap, view: ClusterView) -> ShardMap:
@@ -90,7 +92,17 @@ def _obstacle(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> str:
             return f"the replicas of group {group.id} differ, and its own may be the right one"
         if group.primary == id and not view.settings.auto_failover:
             return "auto_failover is off"
+        if group.member(id) and _awaits_scrub(id, repair, group, map.scrub or Scrub(), view):
+            return "the running scrub has yet to name its keys"
     return ""
+
+
+def _awaits_scrub(id: str, repair: Repair, group: Group, scrub: Scrub, view: ClusterView) -> bool:
+    """Return whether an operator's scrub has found the damage, and can still compare this member with the others."""
+    found_ms = repair.times_ms["waiting"]
+    is_recent = scrub.is_urgent and scrub.began_ms <= found_ms <= view.now_ms < found_ms + SCRUB_WAIT_MS
+    can_compare = id not in view.full and all(map(view.is_up, group.members))
+    return is_recent and can_compare and repair.step == "waiting" and not is_scrubbed(group, scrub)
 
 
 def _can_spare(id: str, group: Group, view: ClusterView) -> bool:

@@ -44,7 +44,7 @@ def with_scrubs(map: ShardMap, view: ClusterView) -> ShardMap:
     known = scrub.groups | view.scrubs.results
     groups = {id: _without_copies(known[id], group, view) for id, group in map.groups.items() if id in known}
     scrub = replace(scrub, groups=groups)
-    if scrub.is_running and all(_is_scrubbed(group, scrub) for group in map.groups.values()):
+    if scrub.is_running and all(is_scrubbed(group, scrub) for group in map.groups.values()):
         scrub = replace(scrub, is_running=False, is_urgent=False)
     return map if scrub == map.scrub else replace(map, scrub=scrub)
 
@@ -54,7 +54,7 @@ def with_new_scrub(map: ShardMap, view: ClusterView, *, is_urgent: bool) -> Shar
     return replace(map, scrub=Scrub(last.number + 1, view.now_ms, True, is_urgent, last.groups))
 
 
-def _is_scrubbed(group: Group, scrub: Scrub) -> bool:
+def is_scrubbed(group: Group, scrub: Scrub) -> bool:
     return bool(group.carries) or (group.id in scrub.groups and scrub.groups[group.id].number == scrub.number)
 
 
@@ -72,7 +72,7 @@ def scrub_status(map: ShardMap, view: ClusterView) -> ScrubStatus:
     scrub = map.scrub or Scrub()
     nodes = sorted({member.node for group in map.groups.values() for member in group.members})
     read = sum([_fraction_read(id, scrub, view) for id in nodes]) / max(len(nodes), 1)
-    compared = sum([_is_scrubbed(group, scrub) for group in map.groups.values()]) / max(len(map.groups), 1)
+    compared = sum([is_scrubbed(group, scrub) for group in map.groups.values()]) / max(len(map.groups), 1)
     progress = round(0.9 * read + 0.1 * compared, 3) if scrub.is_running else 1.0
     findings = view.scrubs.findings if view.scrubs.number == scrub.number else []
     return ScrubStatus(scrub, progress, findings, {**map.repairs})
@@ -145,7 +145,7 @@ class Comparisons:
         is_changing = group.carries or group.id in map.moving or group.state is not GroupState.ACTIVE
         if is_changing or not all(view.is_up(member) for member in group.members):
             return False
-        if scrub.is_running and not _is_scrubbed(group, scrub):
+        if scrub.is_running and not is_scrubbed(group, scrub):
             return all(_fraction_read(member.node, scrub, view) == 1 for member in group.members)
         if any(member.node in view.damaged for member in group.members):
             return False

@@ -31,8 +31,8 @@ _POLL_S = 0.1
 async def measure_release(plan: Experiment, setup: Setup) -> Rows:
     """Compare the CPU time of all nodes per call with that of the last release.
 
-    The two clusters take turns, so the machine's drift affects both alike. A turn of puts ends when the nodes are quiet
-    again, and so includes its flushes and checkpoints. Raises CommandFailed.
+    The two clusters run at the same time, because a machine's speed can change by 20 % within seconds. A round of puts
+    ends when the nodes are quiet again, and so includes its flushes and checkpoints. Raises CommandFailed.
     """
     ref = find_release()
     if ref is None:
@@ -47,8 +47,9 @@ async def measure_release(plan: Experiment, setup: Setup) -> Rows:
             costs_us: dict[str, list[float]] = {new.name: [], old.name: []}
             for i in range(plan.rounds):
                 setup.note(f"round {i + 1} of {plan.rounds}: {workload}s")
-                for store in (old, new) if i % 2 else (new, old):
-                    load = await stores.measure(store, workload, plan.callers, plan.timing, i)
+                both = (old, new) if i % 2 else (new, old)
+                loads = [stores.measure(store, workload, plan.callers, plan.timing, i) for store in both]
+                for store, load in zip(both, await asyncio.gather(*loads), strict=True):
                     costs_us[store.name].append(load.servers_cpu_s * 1e6 / load.succeeded)
             ratios = [a / b for a, b in zip(*costs_us.values(), strict=True)]
             rows.append(

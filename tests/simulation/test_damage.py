@@ -109,6 +109,8 @@ def test_a_scrub_finds_the_damage_of_a_follower(kind: str) -> None:
     scene = Scene()
     scene.damage("n2", kind)
     scene.scrub()
+    assert scene.last_scrub.groups["g1"].damaged == ("n2",), "the repair waits for the comparison"
+    assert scene.last_scrub.groups["g1"].shards
     scene.repaired("n2")
 
 
