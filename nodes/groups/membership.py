@@ -54,7 +54,7 @@ class Membership(TimedComponent):
     _send_heartbeat: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self.snapshots = Snapshots(self._node, self._disk, self._replicas, self._calls, self.replace)
+        self.snapshots = Snapshots(self._node, self._effects, self._disk, self._replicas, self._calls, self.replace)
         self._deleting: set[str] = set()
 
     # ---- creation ----

@@ -28,6 +28,7 @@ from zlib import crc32
 from msgspec import structs
 
 from bus_kv.core.disk import Clients, ClientsOf, Drop, Failed, Load, SnapshotRead, StateChunk, Watermark, watermark_of
+from bus_kv.core.effects import Effects
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.base import Refused, Reply, bind
@@ -89,10 +90,12 @@ class _Transfer:
 
 
 class Snapshots(TimedComponent):
-    def __init__(self, node: Context, disk: NodeDisk, replicas: Replicas, calls: NodeCalls, replace: Replace) -> None:
+    def __init__(
+        self, node: Context, effects: Effects, disk: NodeDisk, replicas: Replicas, calls: NodeCalls, replace: Replace
+    ) -> None:
         super().__init__(node)
         self._disk, self._replicas, self._calls = disk, replicas, calls
-        self._replace = replace
+        self._effects, self._replace = effects, replace
         self._transfers: dict[str, _Transfer] = {}
 
     # ---- the learner requests a chunk ----
@@ -301,8 +304,11 @@ class Snapshots(TimedComponent):
         """Request the next chunk at the rate limit, to leave capacity for clients."""
         knobs = self._node.knobs
         pause_ns = chunk_bytes * SECOND_NS // knobs.snapshot_bytes_per_s
-        if transfer.failures >= len(transfer.replica.log.group.members):  # no member can read it
+        if transfer.failures >= len(transfer.replica.log.group.members):
             pause_ns = knobs.snapshot_retry_ms * MILLISECOND_NS
+            if transfer.failures == len(transfer.replica.log.group.members):
+                stop = "no member can read the next rows (docs/how-to/damage.md#when-a-copy-stops)"
+                self._effects.warn(f"the copy of group {transfer.replica.id} waits: {stop}")
         due_ns = max(transfer.requested_ns + pause_ns, self._node.now_ns)
         self.timers.start(transfer.replica.id, due_ns, partial(self._request_chunk, transfer.replica.id))
 

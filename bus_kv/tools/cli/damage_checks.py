@@ -17,6 +17,7 @@ _OBSTACLE_ADVICE = {
     "auto_failover is off": "run `bus-kv config set auto_failover on`, or move its primaries with bus-kv failover run",
     "its last repair": "check its disk, its memory and the kernel's log, then start it on a new, empty disk",
     "has no room": "enlarge its volume until its data fills less than half, or start it on a new, empty disk",
+    "may be the right one": "settle the keys that differ first: see the check scrub",
     "the running scrub": "wait: the repair begins when the scrub has compared its groups, or after ten minutes",
     "is repaired first": "wait: nodes are repaired one at a time",
     "without a majority": "start the other nodes of that group; if it has only two replicas, start this node with an "

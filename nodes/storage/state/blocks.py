@@ -47,8 +47,10 @@ class MisplacedBlock(Exception):
     """A valid block is not the one that was written there. The message says where."""
 
 
-class _Header(NamedTuple):
-    checkpoint: int
+class _Checkpoint(NamedTuple):
+    """What a header says."""
+
+    number: int
     free_list: int
     blocks: int
 
@@ -58,14 +60,14 @@ class Blocks:
 
     def __init__(self, descriptor: int, list_path: Path) -> None:
         self._descriptor, self._list_path = descriptor, list_path
-        self._header = _Header(-1, -1, 0)
+        self._header = _Checkpoint(-1, -1, 0)
         self._checksums: dict[int, bytes | None] = {}
         """By block, for the checkpoint of that header. None if it is not known."""
         with suppress(OSError):
             listed = list_path.read_bytes()
             if listed[:4] == crc32(listed[4:]).to_bytes(4, "little") and listed[4:]:
                 header, self._checksums = cbor2.loads(listed[4:])
-                self._header = _Header(*header)
+                self._header = _Checkpoint(*header)
 
     @property
     def count(self) -> int:
@@ -77,7 +79,7 @@ class Blocks:
         before, known = self._header, self._checksums
         with suppress(BadBlock):  # the next scrub reports it
             self._follow_header()
-            known = known if self._header.checkpoint == before.checkpoint + 1 else {}
+            known = known if self._header.number == before.number + 1 else {}
             known |= dict.fromkeys(rewritten)
             self._checksums = {block: known.get(block) or self._stored(block) for block in self._checksums}
             listed = cbor2.dumps((self._header, self._checksums))
@@ -100,7 +102,7 @@ class Blocks:
 
     def _follow_header(self) -> None:
         headers = [self._read(at * _HEADER_BYTES, _HEADER_BYTES) for at in range(3)]
-        header = _Header(*max(map(_HEADER.unpack_from, headers[1:])))
+        header = _Checkpoint(*max(map(_HEADER.unpack_from, headers[1:])))
         if header != self._header:
             numbers = self._numbers(header.free_list, header.blocks)
             free = {*islice(numbers, min(abs(next(numbers, 0)), header.blocks))}

@@ -201,7 +201,7 @@ class ChunkReader:
             source = "found"
             if scalar(self._db, f"SELECT count(*) FROM found WHERE {wanted}", after or []) != len(keys):
                 raise WrongRow
-        if name == "oplog" and self._ends[copy, name] is self._short_ends:
+        if name == "oplog" and self._ends.get((copy, name)) is self._short_ends:
             # DuckDB skips vectors only by rowid. It would decompress the values of the whole row group.
             rowids = f"SELECT coalesce(min(rowid), 0), coalesce(max(rowid), 0) FROM state.oplog WHERE {wanted}"
             low, high = self._db.execute(rowids, after or []).fetchall()[0]

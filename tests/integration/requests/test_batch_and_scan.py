@@ -110,7 +110,7 @@ async def test_a_scan_includes_its_start_and_excludes_its_end(bus: Bus, key: str
 async def test_a_scan_of_keys_only_leaves_out_values(bus: Bus, key: str) -> None:
     await filled(bus, key, 2)
     page = await bus.ok("scan", prefix=key, keys_only=True)
-    assert [i.keys() for i in page["items"]] == [{"key", "version"}] * 2
+    assert [i.keys() for i in page["items"]] == [{"key", "version", "time"}] * 2
 
 
 async def test_a_scan_of_an_empty_range_is_empty(bus: Bus, key: str) -> None:
