@@ -277,13 +277,16 @@ class Workload:
             delay_ns = self._random.randint(0, latest_ms) * MILLISECOND_NS
 
             def send() -> None:
-                unfinished = self._session._unfinished.keys
-                is_held = any(call.key in unfinished.get(call.keyspace, ()) for call in calls)
-                for call in calls:
-                    call.is_overtaken = is_held and call.returned_ns is None
+                self._note_overtaken(calls)
                 self._cluster.repeats.send(self._process, self._cluster.subjects.verb(verb), fields)
 
             self._world.after(delay_ns, send)
+
+    def _note_overtaken(self, calls: list[Call]) -> None:
+        unfinished = self._session._unfinished.keys
+        is_held = any(call.key in unfinished.get(call.keyspace, ()) for call in calls)
+        for call in calls:
+            call.is_overtaken |= is_held and call.returned_ns is None
 
     def _send(self, verb: str, fields: dict[str, Any], handle: Any) -> None:
         self._cluster.repeats.begin(fields)
@@ -336,6 +339,7 @@ class Workload:
         group = self._cluster.group_of(call.key, call.keyspace)
         if group is None:
             return
+        self._note_overtaken([call])
         client, _, number = fields["request_id"].partition(":")
         values: list[bytes | None] = [] if call.argument is None else [call.argument]
         kinds = bytes([KINDS[call.verb]])
