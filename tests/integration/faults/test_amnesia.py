@@ -68,9 +68,7 @@ async def test_quorum_waits_for_the_follower_and_nothing_is_lost(nats_url: str, 
         cluster.restart("n3")
 
         if damage == HIDDEN_REPLICA:
-            code, text = await cluster.wait_exit("n1")
-            assert (code, "is damaged" in text) == (1, True)
-            await until_doctor_says(cluster, "start n1, n2 with the existing data")
+            await until_doctor_says(cluster, "is damaged", "would be left without a majority")
         else:
             await until_doctor_says(cluster, "n1 may have forgotten writes of g1", "start n2 with the existing data")
         assert (await cluster.bus.ask("get", key=KEYS[-1])).fields.get("retry") is True
@@ -78,8 +76,7 @@ async def test_quorum_waits_for_the_follower_and_nothing_is_lost(nats_url: str, 
         cluster.restart("n2")
         reply = await cluster.until_ok("batch", ops=[{"op": "get", "key": key} for key in KEYS])
         assert [result.get("value") for result in reply["results"]] == KEYS
-        if damage != HIDDEN_REPLICA:
-            await cluster.until_doctor_passes()
+        await cluster.until_doctor_passes()
 
 
 @pytest.mark.slow
