@@ -166,9 +166,10 @@ def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
 def loaded_records_replace_newer_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """A record read from disk replaces one that was written during the read."""
 
-    def learn(self: Table, records: dict) -> None:
+    def learn(self: Table, records: dict) -> int:
         honest(self, records)
         self._keep({key: record for key, record in records.items() if record and type(record[0]) is bytes})
+        return len(records)
 
     honest = Table.learn
     monkeypatch.setattr(Table, "learn", learn)
