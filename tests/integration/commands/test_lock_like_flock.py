@@ -72,9 +72,9 @@ DIALOGS = {
     "pager": [(f"$LOCK sh -c 'echo; cat gate' | (read; {ASKS}; : >gate)\n", "ready0"), ("it\n", "got it")],
     "Ctrl-C": [(f"bash -c '$LOCK {PAUSES}; exit 5'\n", "1000.0"), ("\x03", "prompt>"), ("echo is $?\n", "is 130")],
     "Ctrl-Z": [
-        (f"$LOCK {ASKS}\n", "ready0"),
+        # Until the command has stopped, its `read` could take a character that is typed for the shell.
+        (f"$LOCK {ASKS}; until grep -q stopped /proc/$(<pid)/status; do sleep 0.05; done\n", "ready0"),
         ("\x1a", "prompt>"),
-        ("until grep -q stopped /proc/$(<pid)/status; do sleep 0.05; done\n", "prompt>"),
         ("$TRY true || echo busy$((1)); fg\n", "busy1"),
         ("it\n", "got it"),
     ],
