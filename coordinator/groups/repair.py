@@ -13,6 +13,7 @@ A repair is a record in the map, which takes these steps:
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from bus_kv.protocol.integrity import CHECKSUM_FORMAT, Repair, RepairStep, Scrub
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, majority
@@ -81,7 +82,7 @@ def _obstacle(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> str:
     if beat.disk > DISK_FRACTION_MAX:
         return "its disk has no room for a second copy of its data"
     for other, own in sorted(map.repairs.items()):
-        if other != id and own.step in ("leaving", "resetting", "copying") and other not in view.down:
+        if other != id and _goes_first(own, repair) and other not in view.down:
             return f"node {other} is repaired first"
     for group in map.groups.values():
         # A former replica counts too: it may be the last one. A node that cannot read its files may have any.
@@ -95,6 +96,12 @@ def _obstacle(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> str:
         if group.member(id) and _awaits_scrub(id, repair, group, map.scrub or Scrub(), view):
             return "the running scrub has yet to name its keys"
     return ""
+
+
+def _goes_first(other: Repair, own: Repair) -> bool:
+    """A node that was once allowed to reset may do so at any time, even if its repair waits again."""
+    is_allowed_earlier = other.times_ms.get("resetting", inf) < own.times_ms.get("resetting", inf)
+    return other.step in ("leaving", "resetting", "copying") or (other.step == "waiting" and is_allowed_earlier)
 
 
 def _awaits_scrub(id: str, repair: Repair, group: Group, scrub: Scrub, view: ClusterView) -> bool:
