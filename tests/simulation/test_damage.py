@@ -13,6 +13,7 @@ from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.integrity import Repair, Scrub
 from bus_kv.protocol.shard_map import delta
 from coordinator.coordinator import CoordinatorMachine
+from coordinator.groups import repair as repairs
 from tests.simulation.planted import damage as planted
 from tests.simulation.simulator.damage import Damages
 from tests.simulation.simulator.run import check_groups, run
@@ -126,6 +127,24 @@ def test_the_cluster_scrubs_by_itself_again_and_again() -> None:
     scene.configure(scrub_interval_s=1)
     scene.until(lambda: scene.last_scrub.number == 4, "the fourth scrub")
     assert [result.agreed for result in scene.last_scrub.groups.values()] == [("n1", "n2", "n3")] * 2
+
+
+@pytest.mark.slow
+def test_no_repair_passes_a_node_whose_permission_to_reset_was_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node may have read the permission already, and then two of three would give up their files."""
+    scene, honest = Scene(), repairs._obstacle
+
+    def obstacle(id: str, repair: Repair, *rest: Any) -> str:
+        return "withdrawn" if id == "n2" and "resetting" in repair.times_ms else honest(id, repair, *rest)
+
+    monkeypatch.setattr(repairs, "_obstacle", obstacle)
+    monkeypatch.setattr("nodes.integrity.damage.may_reset", lambda *_: False)  # its reset is still to come
+    scene.damage("n2", "value")
+    scene.scrub()
+    assert scene.obstacle("n2") == "withdrawn"
+    scene.damage("n3", "value", "c")
+    scene.scrub()
+    assert scene.obstacle("n3") == "node n2 is repaired first"
 
 
 def a_primary_lacks_a_row() -> None:
