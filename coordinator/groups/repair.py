@@ -4,7 +4,8 @@ A repair is a record in the map, which takes these steps:
 
 - waiting: a heartbeat has reported damage, and something stands in the way.
 - leaving: `next_roles` takes the node out of its groups.
-- resetting: no group needs the node. It moves its files aside, and starts with a new incarnation.
+- resetting: no group needs the node. It moves its files aside, and starts with a new incarnation. The node may act on
+  this at any time, so no obstacle takes it back: from here on its disk counts as lost.
 - copying: the groups take it in as they would any new node.
 - checking: the members of all groups are compared.
 - repaired: the node deletes its old files.
@@ -13,7 +14,6 @@ A repair is a record in the map, which takes these steps:
 from __future__ import annotations
 
 from dataclasses import replace
-from math import inf
 
 from bus_kv.protocol.integrity import CHECKSUM_FORMAT, Repair, RepairStep, Scrub
 from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, ShardMap, majority
@@ -54,17 +54,17 @@ def _next_step(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> Rep
         return replace(repair, step=step, times_ms=times_ms, obstacle=obstacle)
 
     beat, groups = view.beats.get(id), [group for group in map.groups.values() if not group.carries]
-    is_begun = repair.step in ("waiting", "leaving", "resetting")
-    if is_begun and "resetting" in repair.times_ms and map.nodes[id].incarnation != repair.incarnation:
+    if repair.step == "resetting" and map.nodes[id].incarnation != repair.incarnation:
         return at("copying")
-    if is_begun and beat is not None:
+    if repair.step in ("waiting", "leaving", "resetting") and beat is not None:
         if beat.incarnation != repair.incarnation or beat.damage is None:
             return at("cancelled")  # an operator has replaced the files
+        if repair.step == "resetting":
+            return repair
         if obstacle := _obstacle(id, repair, map, view):
-            return at("waiting", obstacle)  # also for a node that is down, whose files may since have become needed
+            return at("waiting", obstacle)
         has_left = all(g.state is GroupState.ACTIVE and id not in g.all_nodes for g in map.groups.values())
-        is_free = repair.step == "resetting" or (repair.step == "leaving" and has_left and not map.moving)
-        return at("resetting" if is_free else "leaving")
+        return at("resetting" if repair.step == "leaving" and has_left and not map.moving else "leaving")
     if repair.step == "copying" and all(_is_complete(group, map) for group in groups):
         return at("checking")
     if repair.step == "checking" and all(_is_complete(group, map) and _has_agreed(group, map) for group in groups):
@@ -82,7 +82,8 @@ def _obstacle(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> str:
     if beat.disk > DISK_FRACTION_MAX:
         return "its disk has no room for a second copy of its data"
     for other, own in sorted(map.repairs.items()):
-        if other != id and _goes_first(own, repair) and other not in view.down:
+        is_busy = own.step == "resetting" or (own.step in ("leaving", "copying") and other not in view.down)
+        if other != id and is_busy:
             return f"node {other} is repaired first"
     for group in map.groups.values():
         # A former replica counts too: it may be the last one. A node that cannot read its files may have any.
@@ -96,12 +97,6 @@ def _obstacle(id: str, repair: Repair, map: ShardMap, view: ClusterView) -> str:
         if group.member(id) and _awaits_scrub(id, repair, group, map.scrub or Scrub(), view):
             return "the running scrub has yet to name its keys"
     return ""
-
-
-def _goes_first(other: Repair, own: Repair) -> bool:
-    """A node that was once allowed to reset may do so at any time, even if its repair waits again."""
-    is_allowed_earlier = other.times_ms.get("resetting", inf) < own.times_ms.get("resetting", inf)
-    return other.step in ("leaving", "resetting", "copying") or (other.step == "waiting" and is_allowed_earlier)
 
 
 def _awaits_scrub(id: str, repair: Repair, group: Group, scrub: Scrub, view: ClusterView) -> bool:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from bus_kv.core.disk import DeleteOldFiles, NoteDamage
 from bus_kv.core.effects import Effects
 from bus_kv.core.machine import Halt
-from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.integrity import Damage
 from bus_kv.protocol.shard_map import Member, ShardMap
 from nodes.context import Context
@@ -16,7 +15,7 @@ from nodes.replica import Replicas
 
 
 def may_reset(own: Member, map: ShardMap) -> bool:
-    """Return whether the map lets this disk go. No group can rely on it then."""
+    """Return whether the map lets this disk go. No group relies on it then, or ever again."""
     repair = map.repairs.get(own.node)
     return repair is not None and (repair.incarnation, repair.step) == (own.incarnation, "resetting")
 
@@ -61,9 +60,7 @@ class DamageGuard:
             return
         if group := self._outvoted_in(map):
             self.report(Damage("differs", f"its records of group {group} differ from those of the other members"))
-        # The reply may be late, and a group may have recalled this disk since.
-        is_recalled = any(replica.log.promised[EPOCH] > map.last_epoch for replica in self._replicas.values())
-        if self._is_told_to_reset(map) and not is_recalled:
+        if self._is_told_to_reset(map):
             self.is_reset = True
             self._effects.append(Halt(0, "reset"))
         if incarnation := self._files_to_delete(map):

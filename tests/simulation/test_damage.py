@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Stored, StoreGet
+from bus_kv.core.machine import Stored
 from bus_kv.errors import BusKVError, PreconditionFailed
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.integrity import Repair, Scrub
 from bus_kv.protocol.shard_map import delta
 from coordinator.coordinator import CoordinatorMachine
-from coordinator.groups import repair as repairs
 from tests.simulation.planted import damage as planted
 from tests.simulation.simulator.damage import Damages
 from tests.simulation.simulator.run import check_groups, run
@@ -127,24 +126,6 @@ def test_the_cluster_scrubs_by_itself_again_and_again() -> None:
     scene.configure(scrub_interval_s=1)
     scene.until(lambda: scene.last_scrub.number == 4, "the fourth scrub")
     assert [result.agreed for result in scene.last_scrub.groups.values()] == [("n1", "n2", "n3")] * 2
-
-
-@pytest.mark.slow
-def test_no_repair_passes_a_node_whose_permission_to_reset_was_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node may have read the permission already, and then two of three would give up their files."""
-    scene, honest = Scene(), repairs._obstacle
-
-    def obstacle(id: str, repair: Repair, *rest: Any) -> str:
-        return "withdrawn" if id == "n2" and "resetting" in repair.times_ms else honest(id, repair, *rest)
-
-    monkeypatch.setattr(repairs, "_obstacle", obstacle)
-    monkeypatch.setattr("nodes.integrity.damage.may_reset", lambda *_: False)  # its reset is still to come
-    scene.damage("n2", "value")
-    scene.scrub()
-    assert scene.obstacle("n2") == "withdrawn"
-    scene.damage("n3", "value", "c")
-    scene.scrub()
-    assert scene.obstacle("n3") == "node n2 is repaired first"
 
 
 def a_primary_lacks_a_row() -> None:
@@ -314,6 +295,27 @@ def test_another_node_dies_during_a_repair(step: str) -> None:
 
 
 @pytest.mark.slow
+def test_a_permission_to_reset_is_final(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node may have read it already. If another repair passed, two of three nodes would give up their files."""
+    scene = Scene()
+    with monkeypatch.context() as delay:
+        delay.setattr("nodes.integrity.damage.may_reset", lambda *_: False)
+        scene.damage_at_start("n2", "missing")
+        scene.reach("n2", "resetting")
+        scene.faults.take_away(scene.cluster.nodes[1])
+        scene.damage("n3", "value", "c")
+        scene.scrub()
+        assert scene.obstacle("n3") == "node n2 is repaired first"
+        scene.faults.bring_back()
+        scene.faults.take_away(scene.cluster.nodes[2])
+        scene.rest(3000)
+        assert (scene.step("n2"), scene.is_member(scene.cluster.nodes[1])) == ("resetting", False)
+    scene.faults.bring_back()
+    scene.configure(scrub_interval_s=0)  # any change of the map makes the node read it again
+    scene.repaired("n2", "n3")
+
+
+@pytest.mark.slow
 def test_no_node_is_reset_during_a_handoff() -> None:
     scene = Scene()
     scene.is_lost = lambda _, fields: (fields.get("type"), fields.get("group")) == ("ranges", "g2")
@@ -388,23 +390,6 @@ def a_forged_change() -> None:
 
 def test_a_forged_change_of_the_map_resets_nothing() -> None:
     a_forged_change()
-
-
-@pytest.mark.slow
-def test_a_late_reply_of_the_store_does_not_reset_a_recalled_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    scene = Scene()
-    node, store = scene.cluster.nodes[1], scene.cluster.store
-    monkeypatch.setattr(node, "_ask_store", lambda _: None)
-    scene.damage("n2", "value")
-    scene.scrub()
-    scene.reach("n2", "resetting")
-    late = store.read_now(StoreGet(0, "map"))
-    scene.is_lost = lambda to, fields: to == "n2" and "repairs" in fields
-    scene.faults.take_away(scene.cluster.nodes[2])
-    scene.until(lambda: scene.is_member(node), "its recall")
-    node.receive(node.life, late)
-    scene.rest(100)
-    assert not scene.resets
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ _OBSTACLE_ADVICE = {
     "has no room": "enlarge its volume until its data fills less than half, or start it on a new, empty disk",
     "may be the right one": "settle the keys that differ first: see the check scrub",
     "the running scrub": "wait: the repair begins when the scrub has compared its groups, or after ten minutes",
-    "is repaired first": "wait: nodes are repaired one at a time",
+    "is repaired first": "wait: nodes are repaired one at a time; if that node is down, start it or remove it",
     "without a majority": "start the other nodes of that group; if it has only two replicas, start this node with an "
     "empty data directory",
 }

@@ -210,7 +210,7 @@ class Damages:
     def _check_reset(self, own: Member, groups: list[str]) -> None:
         map = self._cluster.map()
         repair = map.repairs.get(own.node)
-        if repair is None or repair.incarnation != own.incarnation or "resetting" not in repair.times_ms:
+        if repair is None or (repair.incarnation, repair.step) != (own.incarnation, "resetting"):
             raise Violation(f"X2: {own.node} gives up its files, and the map has {repair}")
         for group in map.groups.values():
             members = (group.served or group).members
