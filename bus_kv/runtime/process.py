@@ -236,13 +236,14 @@ def parse_knobs(texts: list[str]) -> Knobs:
 
 GC_THRESHOLDS = (10_000, 10, 1000)
 """Python's automatic collection still handles the oldest generation, and objects allocated between turns."""
-GC_INTERVAL_NS = 5 * MILLISECOND_NS
+GC_INTERVAL_NS = 20 * MILLISECOND_NS
+"""Longer than most requests take, whose objects are then gone before a collection scans them."""
 GC_OLDER_EVERY = 16
 """One in this many collections includes the middle generation."""
 
 
 class GarbageCollector:
-    """Collects the young generation every few milliseconds, after a turn.
+    """Collects the young generation at short intervals, after a turn.
 
     Python starts a collection when allocations exceed deallocations by a threshold. A node frees about one record for
     each that it allocates, so Python alone would rarely collect, and then pause for 10 ms to scan tens of thousands.

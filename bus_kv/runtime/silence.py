@@ -69,7 +69,10 @@ class SilenceWatch:
             quiet_ns = uptime_ns() - socket.read_ns
             is_waiting = socket.has_written or self._awaits_requests
             is_due = (is_waiting and quiet_ns >= QUIET_NS) or uptime_ns() - self._pinged_ns >= IDLE_NS
-            if not (is_due and socket.other_addresses()):
+            if not socket.other_addresses():
+                await asyncio.sleep(IDLE_NS / SECOND_NS)
+                continue
+            if not is_due:
                 await asyncio.sleep((QUIET_NS - quiet_ns % QUIET_NS) / SECOND_NS)
                 continue
             read_ns, self._pinged_ns = socket.read_ns, uptime_ns()

@@ -75,9 +75,9 @@ EXPIRY_INTERVAL_S = 0.5
 """Interval at which expired read transactions of SQL queries are ended."""
 IDLE_S = 2.0
 """Maintenance interval while no flushes arrive."""
-CHECKPOINT_PAUSE = 20
-"""Pause after a checkpoint, as a multiple of its duration. Checkpoints take 5 % of the time, and little is left to
-replay after a crash."""
+CHECKPOINT_PAUSE = 50
+"""Pause after a checkpoint, as a multiple of its duration. A shorter one leaves less to replay after a crash. But
+each checkpoint rewrites the index of the keys and the last rows of each table, however little has changed."""
 CHECKPOINT_IDLE_S = 10.0
 """Time without flushes that ends the pause after a checkpoint early."""
 CHECKPOINT_BYTES_MIN = 1 << 20
