@@ -102,6 +102,7 @@ async def experiment(
     keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
     groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards")] = 0,
     watchers: Annotated[int, typer.Option(min=1, max=5000, help="for watchers")] = 300,
+    per_s: Annotated[int, typer.Option(min=0, help="for release: requests a second, in place of --callers")] = 0,
     small_keys: Annotated[int, typer.Option(min=10, help="for size")] = 100_000,
     cache_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
     memory_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
@@ -156,7 +157,7 @@ async def experiment(
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
     - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
-    - `python -m tests.bench release --rounds 4 --seconds 2 --warmup 0`
+    - `python -m tests.bench release put --seconds 30 --warmup 0 --per-s 3000`
     - `python -m tests.bench scrub --keys 200000 --rounds 3`
     - `python -m tests.bench sql --keys 3000000`
     - `python -m tests.bench size --keys 10000000 --small-keys 1000000 --cache-mb 64`
@@ -187,7 +188,8 @@ async def experiment(
         workloads, callers, keys, value_bytes, distribution, timing, rounds, shards, keyspaces, groups, watchers
     )
     knobs = {"cache_bytes": cache_mb << 20, "memory_mb": memory_mb}
-    plan = replace(plan, small_keys=small_keys, knobs={name: value for name, value in knobs.items() if value})
+    knobs = {name: value for name, value in knobs.items() if value}
+    plan = replace(plan, small_keys=small_keys, per_s=per_s, knobs=knobs)
     with set_up(call, data, nodes) as setup:
         rows = await measure(plan, setup)
     call.out.document({"plan": plan, "rows": rows})

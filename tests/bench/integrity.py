@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from functools import partial
 from time import monotonic_ns
 from typing import TYPE_CHECKING
 
 from bus_kv.local.nats_server import NatsServer
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Workload
 from bus_kv.tools.cli.command import CommandFailed
+from nodes.storage.state.store import CHECKPOINT_IDLE_S
 from tests.bench.move import latency_ms, writing
 from tests.bench.rounds import Spread, load_varied, private_cluster, until_idle
 from tests.bench.stores import FLUSH_DUE_S, Store, Stores, build_generator, settle
@@ -23,8 +25,11 @@ if TYPE_CHECKING:
     from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
-_KNOBS = {**FIXED_LAYOUT, "cache_bytes": 256 << 10, "heartbeat_interval_s": 5, "lease_s": 3, "layout_wait_s": 10}
-"""Almost every get goes to the disk. The timers are those of production, because idle work would dilute the ratio."""
+_KNOBS = {**FIXED_LAYOUT, "heartbeat_interval_s": 5, "lease_s": 3, "layout_wait_s": 10}
+"""The timers are those of production, because idle work would dilute the ratio."""
+_SMALL_CACHE = {"cache_bytes": 256 << 10}
+"""Almost every get goes to the disk."""
+_CHECKPOINT_DUE_S = FLUSH_DUE_S + CHECKPOINT_IDLE_S + 2
 _POLL_S = 0.1
 
 
@@ -39,37 +44,38 @@ async def measure_release(plan: Experiment, setup: Setup) -> Rows:
         raise CommandFailed("UNSUPPORTED", "the git history has no release: set BUS_KV_PREVIOUS to a commit")
     release, rows = await asyncio.to_thread(install, ref), []
     stores = Stores(plan, await build_generator(setup, []))
-    async with _store(setup, release, is_old=False) as new, _store(setup, release, is_old=True) as old:
-        setup.note(f"loading {plan.keys:,} keys")
-        await asyncio.gather(stores.fill(new, plan.keys), stores.fill(old, plan.keys))
-        await asyncio.gather(settle(new), settle(old))
-        for workload in plan.workloads:
+    for workload in plan.workloads:
+        store_of = partial(_store, setup, release, workload)
+        async with store_of(is_old=False) as new, store_of(is_old=True) as old:
+            setup.note(f"loading {plan.keys:,} keys")
+            await asyncio.gather(stores.fill(new, plan.keys), stores.fill(old, plan.keys))
+            await asyncio.gather(settle(new), settle(old))
             costs_us: dict[str, list[float]] = {new.name: [], old.name: []}
             for i in range(plan.rounds):
                 setup.note(f"round {i + 1} of {plan.rounds}: {workload}s")
                 both = (old, new) if i % 2 else (new, old)
-                loads = [stores.measure(store, workload, plan.callers, plan.timing, i) for store in both]
+                loads = [stores.measure(store, workload, plan.callers, plan.timing, i, plan.per_s) for store in both]
                 for store, load in zip(both, await asyncio.gather(*loads), strict=True):
                     costs_us[store.name].append(load.servers_cpu_s * 1e6 / load.succeeded)
-            ratios = [a / b for a, b in zip(*costs_us.values(), strict=True)]
-            rows.append(
-                {
-                    "CPU of the nodes, µs per": "put" if workload is Workload.PUT else "get from disk",
-                    **{name: Spread.of(own) for name, own in costs_us.items()},
-                    "ratio": Spread.of(ratios),
-                    "ratio of the sums": round(sum(costs_us[new.name]) / sum(costs_us[old.name]), 3),
-                }
-            )
+        ratios = [a / b for a, b in zip(*costs_us.values(), strict=True)]
+        rows.append(
+            {
+                "CPU of the nodes, µs per": "put" if workload is Workload.PUT else "get from disk",
+                **{name: Spread.of(own) for name, own in costs_us.items()},
+                "ratio": Spread.of(ratios),
+                "ratio of the sums": round(sum(costs_us[new.name]) / sum(costs_us[old.name]), 3),
+            }
+        )
     return rows
 
 
 @asynccontextmanager
-async def _store(setup: Setup, release: Release, *, is_old: bool) -> AsyncIterator[Store]:
+async def _store(setup: Setup, release: Release, workload: Workload, *, is_old: bool) -> AsyncIterator[Store]:
     """Run a cluster on a NATS server of its own. Only the CPU time of its nodes counts."""
     name, nodes = release.version if is_old else "this tree", [f"n{i + 1}" for i in range(setup.nodes)]
-    folder = setup.folder.absolute() / ("old" if is_old else "new")
+    folder = setup.folder.absolute() / workload / ("old" if is_old else "new")
     async with NatsServer(folder / "nats") as server:
-        cluster = MixedCluster(server.url, "bkv", folder, _KNOBS)
+        cluster = MixedCluster(server.url, "bkv", folder, _KNOBS if workload is Workload.PUT else _KNOBS | _SMALL_CACHE)
         cluster.previous, cluster.old, cluster.fresh = release, {"c1", *nodes} if is_old else set(), True
         await cluster.open()
         try:
@@ -78,7 +84,7 @@ async def _store(setup: Setup, release: Release, *, is_old: bool) -> AsyncIterat
                 cluster.start_node(node)
             await cluster.wait_formed()
             await cluster.admin("config", split_mb=0)
-            yield Store(name, name, "plain", [server.url], frozenset(map(cluster.pid, nodes)), FLUSH_DUE_S)
+            yield Store(name, name, "plain", [server.url], frozenset(map(cluster.pid, nodes)), _CHECKPOINT_DUE_S)
         finally:
             await cluster.close()
 
