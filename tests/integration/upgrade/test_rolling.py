@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
+from tests.support.cluster import until
 from tests.support.command import DEADLINE_S, environment
 from tests.support.damage import scrub
 from tests.support.releases import OLDEST, MixedCluster, Release, isolated_environment, previous  # noqa: F401
@@ -146,6 +147,45 @@ async def test_a_rolling_upgrade_fails_no_write_and_loses_none(
             await _the_old_release_is_refused(cluster)
             await check()
         await cluster.until_doctor_passes()
+
+
+@pytest.mark.slow
+async def test_the_backups_of_an_earlier_release_are_continued_and_restored(
+    previous: Release,  # noqa: F811
+    nats_url: str,
+    root: str,
+    tmp_path: Path,
+) -> None:
+    cluster, folder = (
+        RollingCluster(nats_url, root, tmp_path, {**KNOBS, "layout_wait_s": 10}),
+        str(tmp_path / "backups"),
+    )
+    cluster.previous, cluster.old = previous, {*NODES, *COORDINATORS}
+    async with AsyncExitStack() as stack:
+        await cluster.open()
+        stack.push_async_callback(cluster.close)
+        await _form(cluster)
+        db = await stack.enter_async_context(cluster.client())
+        await db.put("old", "before")
+        env = isolated_environment() | {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
+        argv = previous.python, "-m", "bus_kv", "backup", folder
+        assert await (await asyncio.create_subprocess_exec(*argv, env=env, cwd=tmp_path)).wait() == 0
+
+        for name in (*NODES, *COORDINATORS):
+            await cluster.replace(name, old=False)
+        assert (await cluster.command("upgrade", "finish")).code == 0
+
+        async def has_time() -> bool:  # the nodes get the new map a moment later
+            await db.put("new", "after")
+            return (await db.get("new")).time_ms is not None
+
+        await until(has_time)
+        expected = [(entry.key, entry.value, entry.time_ms) async for entry in db.scan()]
+        for command in (["backup", folder], ["restore", folder, "--replace", "--yes"]):
+            ran = await cluster.command(*command)
+            assert ran.code == 0, ran.err
+        assert [(entry.key, entry.value, entry.time_ms) async for entry in db.scan()] == expected
+        assert [key for key, _, time_ms in expected if time_ms is None] == [b"old"]
 
 
 async def _form(cluster: MixedCluster) -> None:
