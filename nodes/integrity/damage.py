@@ -15,7 +15,7 @@ from nodes.replica import Replicas
 
 
 def may_reset(own: Member, map: ShardMap) -> bool:
-    """Return whether the map lets this disk go. No group relies on it then, or ever again."""
+    """Return whether the map lets this disk go. No group uses it while the node reports its damage."""
     repair = map.repairs.get(own.node)
     return repair is not None and (repair.incarnation, repair.step) == (own.incarnation, "resetting")
 
