@@ -79,14 +79,17 @@ CREATE TABLE replicas (
 CREATE TABLE entries (
     group_id TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
     checksum INTEGER NOT NULL, body BLOB NOT NULL, PRIMARY KEY (group_id, last)
-) WITHOUT ROWID;
+);
 CREATE TABLE discarded (
     group_id TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
     checksum INTEGER NOT NULL, body BLOB NOT NULL
 );
 CREATE TABLE map_shards (shard TEXT PRIMARY KEY, record TEXT NOT NULL) WITHOUT ROWID;
 """
-"""`discarded` keeps the entries that a later epoch replaced, until the primary has recorded their rollback."""
+"""`discarded` keeps the entries that a later epoch replaced, until the primary has recorded their rollback.
+
+`entries` has rowids, so its keys are in an index of their own. Without them SQLite reads a whole entry to compare its
+key. A log that release 0.3.0 has created has none, so no statement may use them."""
 
 
 class NodeLog:
