@@ -7,10 +7,13 @@ run-length encoded, and SQL expands them. SQL also derives the records from the 
 
 from __future__ import annotations
 
+import struct
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate, pairwise
+from operator import itemgetter
 from typing import Any
 from zlib import crc32
 
@@ -42,6 +45,7 @@ from nodes.storage.state.checksums import expiry_sum, to_store
 from nodes.storage.state.file import LayoutChange, StateFile, transaction
 from nodes.storage.state.imports import imported_rows, note_imports
 from nodes.storage.state.layout import RowSet, Scope, records_in
+from nodes.storage.state.prepared import PreparedStatements
 from nodes.storage.state.purges import MAY_BE_PURGED, add_tombstones
 from nodes.storage.state.retention import RAISE_FLOORS
 from nodes.storage.state.snapshot import columns_of, decode_chunk
@@ -59,6 +63,7 @@ TOKENS_MAX = 16
 """Tokens stored per transaction, from which the view derives its shards."""
 _APPLIED = bytes([outcome in b.APPLIED for outcome in range(256)])
 _NO_STEP = Step("", ("", 0), "")
+_STRUCT_CODES = {pa.int32(): "i", pa.uint32(): "I", pa.int64(): "q", pa.uint64(): "Q"}
 
 
 def _run(value: Any) -> Any:
@@ -101,13 +106,14 @@ _OPERATIONS = pa.schema(
         "value": pa.binary(),
         "value_sum": pa.uint32(),
         "expires_at": pa.int64(),
-        "client": pa.string(),
+        "client": _run(pa.string()),
         "number": pa.uint64(),
         "is_txn": _run(pa.bool_()),
         "outcome": pa.uint8(),
     }
 )
-"""`place` is the row's index in its piece. A run is a batch; `begin` and `first_seq` describe its first row."""
+"""`place` is the row's index in its piece. A run is a batch; `begin` and `first_seq` describe its first row.
+`client` has runs of its own, because a batch may have many clients."""
 _RUNS = (pa.int32(), pa.int64(), pa.int64(), pa.int64(), pa.bool_(), pa.bool_())
 """Types of begin, epoch, first_seq, time_ms, has_times and is_txn."""
 _NO_OPERATIONS = _OPERATIONS.empty_table()
@@ -129,6 +135,8 @@ _REQUESTS = pa.schema(
     }
 )
 
+_TABLESPACE, _SEGMENT_NUMBER = "$1::BIGINT", "$2::BIGINT"
+"""The parameters of the statements that write history."""
 _SEQ = "first_seq + (place - begin)"
 _STORED = f"key, {INLINE} AS value, value_sum, epoch, {_SEQ} AS seq, expires_at"
 _RECORDS = f"""
@@ -136,7 +144,7 @@ SELECT {_STORED}, octet_length(operations.value) AS value_bytes, CASE WHEN has_t
 FROM operations WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
 """
 _LOGGED = f"""
-{{tablespace}} AS space, {{segment}} AS lot, {_STORED}, time_ms, op, {key_hash("key")} AS key_hash,
+{_TABLESPACE} AS space, {_SEGMENT_NUMBER} AS lot, {_STORED}, time_ms, op, {key_hash("key")} AS key_hash,
 client, number, is_txn
 """
 _LOG = f"SELECT {_LOGGED}, outcome FROM operations WHERE {{is_own}}"
@@ -144,13 +152,14 @@ _LOG_ROLLED_BACK = f"""
 SELECT {_LOGGED}, {ROLLED_BACK} AS outcome FROM rolled_back
 WHERE {{is_own}} AND NOT EXISTS (
     SELECT 1 FROM state.oplog
-    WHERE oplog.space = {{tablespace}} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
+    WHERE oplog.space = {_TABLESPACE} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
 )
 """
 """Skips duplicates, because several replicas may report the same rolled-back operation."""
-_APPEND = "INSERT INTO state.{name} SELECT {tablespace}, {segment}, * FROM {name} WHERE {is_own}"
-_SEGMENT = """
-INSERT INTO state.lots SELECT {tablespace}, {segment}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
+_APPEND = f"INSERT INTO state.{{name}} SELECT {_TABLESPACE}, {_SEGMENT_NUMBER}, * FROM {{name}} WHERE {{is_own}}"
+_SEGMENT = f"""
+INSERT INTO state.lots SELECT {_TABLESPACE}, {_SEGMENT_NUMBER}, {{head}}, count(*), sum(bytes), 1
+FROM ({{rows}}) HAVING count(*) > 0
 """
 
 
@@ -178,6 +187,7 @@ class FlushWriter:
 
     def __init__(self, file: StateFile) -> None:
         self._file, self._cursor = file, file.cursor()
+        self._prepared, self._prepared_layout = PreparedStatements(self._cursor), file.layout
         nothing = Flush("", {}, [], Watermark())
         self._sources = {name: _Source(table.schema) for name, table in _tables_of(nothing).items()}
         for name, source in self._sources.items():
@@ -185,6 +195,9 @@ class FlushWriter:
 
     def write(self, flush: Flush) -> int:
         """Write a flush atomically and return the size of its operations in bytes. Raises duckdb.Error."""
+        if self._prepared_layout is not self._file.layout:  # the statements name tablespaces and ranges
+            self._prepared.clear()
+            self._prepared_layout = self._file.layout
         rows = _tables_of(flush)
         scope = self._file.scopes[flush.group]
         keys, values = rows["operations"]["key"], rows["operations"]["value"]
@@ -217,7 +230,7 @@ class FlushWriter:
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
         if flush.mark.purged > self._file.marks[flush.group].purged:
             add_tombstones(self._cursor, scope.row_sets, flush.batches)
-        self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
+        self._execute("requests", "INSERT INTO state.requests SELECT $1::BIGINT, * FROM requests", scope.number)
         return self._change(flush, records_in(scope.row_sets))
 
     def _import(self, flush: Flush, scope: Scope, has_repeats: bool) -> Watermark:
@@ -260,14 +273,14 @@ class FlushWriter:
             if tokens := [*filter(row_set.reach.has, own[at : at + LOOKUP_KEYS].to_pylist())]:
                 yield key_among(tokens)
 
-    def _execute(self, source: str, statement: str) -> int:
+    def _execute(self, source: str, statement: str, *numbers: int) -> int:
         """Execute the statement unless its source is empty. Return the number of changed rows."""
         if not self._sources[source].rows.num_rows:
             return 0
-        return int(scalar(self._cursor, statement))
+        return self._prepared.execute(statement, *numbers)
 
     def _write_history(self, flush: Flush, number: int, row_set: RowSet) -> None:
-        segment = {"tablespace": row_set.tablespace, "segment": next(self._file.segments)}
+        segment = row_set.tablespace, next(self._file.segments)
         is_own, sizes, mark = _is_own(row_set), [], flush.mark
         if flush.rolled_back:  # leave out the rows of ranges that the group has lost since
             ranges = self._file.layout.owners[flush.group].tablespaces[row_set.tablespace]
@@ -281,11 +294,12 @@ class FlushWriter:
             own = _is_own(row_set) if name == "operations" else is_own
             if name == "rolled_back" and any(mark.purged):
                 own += f" AND NOT {MAY_BE_PURGED}"
-            if self._execute(name, statement.format(name=name, is_own=own, **segment)):
+            if self._execute(name, statement.format(name=name, is_own=own), *segment):
                 sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
         if sizes:
-            head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
-            self._cursor.execute(_SEGMENT.format(head=head, rows=" UNION ALL ".join(sizes), **segment))
+            head = "$3::BIGINT, false, $4::BIGINT, $5::BIGINT, $6::BIGINT"
+            statement = _SEGMENT.format(head=head, rows=" UNION ALL ".join(sizes))
+            self._prepared.execute(statement, *segment, number, mark.epoch, mark.last, mark.time_ms)
 
     def _change(self, flush: Flush, records: str | None) -> LayoutChange:
         """Return the layout and watermarks after a flush. Its rows must be written already."""
@@ -359,7 +373,7 @@ class FlushWriter:
         db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, {columns} {own}")
         head = f"{scope.number}, true, max(epoch), {int(rows['seq'][-1].as_py())}, max(time_ms)"
         sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
-        db.execute(_SEGMENT.format(tablespace=row_set.tablespace, segment=segment, head=head, rows=sizes))
+        db.execute(_SEGMENT.format(head=head, rows=sizes), [row_set.tablespace, segment])
 
     def end_load(self, name: str, mark: Watermark) -> None:
         """Complete a snapshot by storing its watermark. Raises duckdb.Error."""
@@ -407,7 +421,7 @@ def _tables_of(flush: Flush) -> dict[str, Any]:
     """Build the tables that the statements of a flush read, by name."""
     done, records = flush.batches, flush.records
     undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
-    newest = [record[RECORD_SEQ] for record in records.values() if record is not None]
+    newest = [*map(itemgetter(RECORD_SEQ), filter(None, records.values()))]
     operations, extended = _operations(done), logged_refreshes(done)
     # Only a key that the flush replaces or deletes can have a row already.
     replaced = pc.unique(operations["key"].filter(pc.not_equal(operations["outcome"], b.CREATED)))
@@ -450,7 +464,7 @@ def _operations(batches: Iterable[LoggedBatch]) -> Any:
 def _operations_piece(batches: list[LoggedBatch]) -> Any:
     """Build a piece of that table. A fully applied batch costs no Python work per row."""
     keys, values, kinds, outcomes = list[bytes](), list[bytes | None](), bytearray(), bytearray()
-    clients, numbers, sums = list[str | None](), list[int | None](), list[int]()
+    clients, client_ends, numbers, sums = list[str | None](), list[int](), list[int | None](), list[int]()
     expires_at: list[int | None] = []  # ends with the last batch that has a TTL
     runs = []  # for each batch: its end, then its values for the columns of `_RUNS`
     for logged in batches:
@@ -471,21 +485,18 @@ def _operations_piece(batches: list[LoggedBatch]) -> Any:
         if head == b.TXN_STEP:  # prepared writes are recorded under the request_id of their transaction
             client, number = step_of(logged.batch, 0).txn
             own_numbers = [number] * count
-        clients += map(b.shown_client, batch.clients) if batch.clients else [b.shown_client(client)] * count
+        clients += map(b.shown_client, batch.clients or [client])
+        client_ends += range(begin + 1, begin + count + 1) if batch.clients else [begin + count]
         numbers += own_numbers or [None] * count
         is_txn = head in (b.DECIDE, b.TXN_STEP)
         runs.append((begin + count, begin, logged.epoch, logged.first, logged.time_ms, logged.has_times, is_txn))
 
     count, (ends, *columns) = len(keys), zip(*runs, strict=True)
-    run_ends = pa.array(ends, pa.int32())
-    *heads, are_txns = [
-        # from_arrays validates its input and takes forty times as long.
-        pa.Array.from_buffers(_run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)])
-        for column, type in zip(columns, _RUNS, strict=True)
-    ]
+    *heads, are_txns = [_runs(ends, column, type) for column, type in zip(columns, _RUNS, strict=True)]
+    client_runs = _runs(client_ends, clients, pa.string())
     expiries = expires_at + [None] * (count - len(expires_at)) if expires_at else pa.nulls(count, pa.int64())
     places = _ROW_INDEXES.slice(0, count) if count <= len(_ROW_INDEXES) else range(count)
-    own = [_codes(kinds), keys, values, sums, expiries, clients, numbers, are_txns, _codes(outcomes)]
+    own = [_codes(kinds), keys, values, sums, expiries, client_runs, numbers, are_txns, _codes(outcomes)]
     return _table(_OPERATIONS, [places, *heads, *own])
 
 
@@ -624,7 +635,7 @@ def _single_requests(batches: list[LoggedBatch]) -> Any:
             told[i - count] = encode_cbor({0: value})
     outcomes = b"".join([logged.outcomes for logged in batches])
     digests = b"".join([logged.digests for logged in batches])
-    number, nulls = pa.array(numbers, pa.uint64()), pa.nulls(len(numbers), pa.binary())
+    number, nulls = _array(numbers, pa.uint64()), pa.nulls(len(numbers), pa.binary())
     results = _cut(outcomes, 1), _cut(digests, b.DIGEST_BYTES)
     rows = _table(_REQUESTS, [clients, number, number, nulls, nulls, *results, epochs, seqs, times_ms, told])
     return rows.filter([outcome != b.REPEATED for outcome in outcomes]) if b.REPEATED in outcomes else rows
@@ -651,7 +662,20 @@ def _rows(schema: Any, rows: Sequence[tuple[object, ...]]) -> Any:
 
 
 def _table(schema: Any, columns: Sequence[Any]) -> Any:
-    arrays = [
-        c if isinstance(c, pa.Array) else pa.array(c, field.type) for field, c in zip(schema, columns, strict=True)
-    ]
-    return pa.table(arrays, schema=schema)
+    return pa.table([_array(column, type) for column, type in zip(columns, schema.types, strict=True)], schema=schema)
+
+
+def _runs(ends: Sequence[int], values: Sequence[object], type: Any) -> Any:
+    """Return an array in which each value is repeated up to its end."""
+    # from_arrays validates its input and takes forty times as long.
+    return pa.Array.from_buffers(_run(type), ends[-1], [None], 0, 0, [_array(ends, pa.int32()), _array(values, type)])
+
+
+def _array(values: Any, type: Any) -> Any:
+    if isinstance(values, pa.Array):
+        return values
+    if values and (code := _STRUCT_CODES.get(type)):  # several times as fast as Arrow, which inspects each object
+        with suppress(struct.error):  # a value is None
+            packed = struct.Struct(f"={len(values)}{code}").pack(*values)
+            return pa.Array.from_buffers(type, len(values), [None, pa.py_buffer(packed)])
+    return pa.array(values, type)
