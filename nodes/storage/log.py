@@ -495,7 +495,8 @@ class NodeLog:
 
     def end(self, group: str) -> int:
         """Return the last seq of the group's log, or 0 if it is empty."""
-        return self._fetch("SELECT max(last) FROM entries WHERE group_id = ?", group)[0][0] or 0
+        with _disk_errors(self.path):
+            return _read_end(self._db, group)
 
     def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
         """Yield the group's entries after seq `after` in order, and verify their checksums."""
@@ -515,8 +516,7 @@ def check_log(path: Path) -> Iterator[bool]:
         with _disk_errors(path), connect() as db:
             db.execute("BEGIN")
             _check_map(db, path)
-            last = "SELECT coalesce(max(last), 0) FROM entries WHERE group_id = ?"
-            ends = {row.group: db.execute(last, (row.group,)).fetchone()[0] for row in _read_replicas(db, path)}
+            ends = {row.group: _read_end(db, row.group) for row in _read_replicas(db, path)}
             is_small = path.stat().st_size <= STRUCTURE_BYTES_MAX
             if is_small and (verdict := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
                 raise _damaged(path, verdict.splitlines()[-1])
@@ -525,6 +525,7 @@ def check_log(path: Path) -> Iterator[bool]:
             while after < end:
                 yield True
                 with _disk_errors(path), connect() as db:
+                    db.execute("BEGIN")
                     room, rows, after = CHECKED_BYTES, _read_entries(db, path, group, after), end
                     for row in rows:
                         if (room := room - max(len(row.body), CHECKED_BYTES // CHECKED_ENTRIES)) < 0:
@@ -549,13 +550,22 @@ def _read_replicas(db: sqlite3.Connection, path: Path) -> list[ReplicaRow]:
     ]
 
 
+def _read_end(db: sqlite3.Connection, group: str) -> int:
+    return db.execute("SELECT max(last) FROM entries WHERE group_id = ?", (group,)).fetchone()[0] or 0
+
+
 def _read_entries(db: sqlite3.Connection, path: Path, group: str, after: int) -> Generator[EntryRow]:
+    """Call this in a transaction if another connection may append meanwhile."""
     query = "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? ORDER BY last"
     with _disk_errors(path):
+        last = after
         for last, epoch, checksum, body in db.execute(query, (group, after)):
             if _checksum(group, last, epoch, body) != checksum:
                 raise _damaged(path, f"entry {last} of group {group} has a wrong checksum")
             yield EntryRow(group, last, epoch, body)
+        # SQLite ends the scan at the first key of another group, and a damaged key can look like one.
+        if not isinstance(end := _read_end(db, group), int) or last < end:
+            raise _damaged(path, f"the entries of group {group} after {last} cannot be read")
 
 
 def _check_map(db: sqlite3.Connection, path: Path) -> dict[str, int]:

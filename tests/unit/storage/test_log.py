@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import Append, EntryRow, LogRead, Trim
+from bus_kv.core.disk import Append, EntryRow, LogRead, ReplicaRow, Trim
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
-from nodes.storage.damage import DiskError
-from nodes.storage.log import LOG_NAME, NodeLog
+from nodes.storage import log as log_module
+from nodes.storage.damage import DamagedFiles, DiskError
+from nodes.storage.log import LOG_NAME, NodeLog, check_log
 from tests.support.command import DEADLINE_S
 from tests.support.log import Log
 
@@ -68,6 +69,42 @@ def test_deleted_pages_are_not_overwritten(log: Log, tmp_path: Path) -> None:
         assert reader.execute("SELECT min(last) FROM entries").fetchone() == (count + 1,)
     reader.close()
     assert wal.stat().st_size - before < count * entry_bytes
+
+
+@pytest.mark.parametrize("kind", ["", "WITHOUT ROWID"], ids=["new", "created by 0.3.0"])
+def test_a_flipped_bit_in_a_key_does_not_hide_the_later_entries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """The last entry is intact, so the end marker sees no loss. The node would vote with a part of its log."""
+    monkeypatch.setattr(log_module, "_SCHEMA", log_module._SCHEMA.replace("last)\n)", f"last)) {kind}"))
+    log, path = Log(tmp_path), tmp_path / LOG_NAME
+    entries = [EntryRow("g1", seq, 1, b"x") for seq in range(1, 101)]
+    log.log.append(Append(ticket=1, entries=[*entries], replicas=[ReplicaRow("g1", 1, "", 1, {}, 0)]))
+    log.until_completed(1)
+    log.log.close()
+    path.write_bytes(path.read_bytes().replace(b"g1%c" % 60, b"g3%c" % 60))
+
+    with closing(NodeLog(tmp_path, "n1")) as reopened:
+        for reader in (reopened.entries("g1"), reopened.entries("g1", after=58), check_log(path)):
+            with pytest.raises(DamagedFiles):
+                list(reader)
+
+
+def test_an_append_during_a_scrub_is_no_damage(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    log.log.append(Append(ticket=1, entries=[EntryRow("g1", 1, 1, b"x")], replicas=[ReplicaRow("g1", 1, "", 1, {}, 0)]))
+    log.until_completed(1)
+    steps, read_end = check_log(log.log.path), log_module._read_end
+    next(steps)
+
+    def read_end_after_an_append(db: sqlite3.Connection, group: str) -> int:
+        log.append(2, EntryRow("g1", 2, 1, b"x"))
+        log.until_completed(2)
+        return read_end(db, group)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(log_module, "_read_end", read_end_after_an_append)
+        assert [*steps] == []
+    assert log.log.end("g1") == 2
 
 
 def shard_map(version: int, **epochs: int) -> dict[str, Any]:
