@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 SLOW_FSYNC_S = 2.0
 _MOVED_DEADLINE_S = 30.0
+_SCRUBBED_DEADLINE_S = 900.0
+"""Time for a repair and four scrubs. Each reads the whole history, which the load keeps extending."""
 _UNSYNCED_S = 0.05
 """Time for which fsyncs hang before the power goes, so that there is something to lose."""
 _WRITING_S = 1.0
@@ -158,7 +160,8 @@ async def _repaired(cluster: ChaosCluster, name: str) -> AsyncIterator[None]:
 
 async def _until_scrubbed(cluster: ChaosCluster, name: str) -> None:
     """Wait for a clean scrub that has begun while the cluster was whole. Restart the node if it exits."""
-    async with bus_kv.connect(options=cluster.connection) as db, in_time(f"no scrub has found {name} intact"):
+    failure = f"no scrub has found {name} intact"
+    async with bus_kv.connect(options=cluster.connection) as db, in_time(failure, _SCRUBBED_DEADLINE_S):
         wanted = 0
         while True:
             await asyncio.sleep(10 * _POLL_S)
