@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from tests.chaos.faults import Fault
     from tests.chaos.map_events import SeenHandoff
 
-PROGRESS_DEADLINE_S = 120.0
-"""Timeout for the operations between two strikes."""
+PROGRESS_CALLS, PROGRESS_DEADLINE_S = 5000, 120.0
+"""Between two strikes, this many calls must return in this time. So a longer run needs no faster machine."""
 ACCEPTED_DEADLINE_S = 90.0
 """Time without an accepted write that counts as a violation."""
 _PATIENT = Knobs(client_timeout_s=ACCEPTED_DEADLINE_S)
@@ -307,8 +307,10 @@ class Trial:
         return self._fault.may_be_short and not is_first and self._random.random() < _SHORT_SHARE
 
     async def _until_more(self, count: int) -> None:
-        async with in_time(f"{count:,} calls did not return", PROGRESS_DEADLINE_S):
-            await self._load.until_more(count)
+        for done in range(0, count, PROGRESS_CALLS):
+            calls = min(count - done, PROGRESS_CALLS)
+            async with in_time(f"{calls:,} calls did not return", PROGRESS_DEADLINE_S):
+                await self._load.until_more(calls)
 
     async def _until_accepted(self, injection: Injection) -> None:
         failure = f"after the fault hit {', '.join(injection.targets)}, some shard accepted no write"
