@@ -128,13 +128,19 @@ async def damaged_while_running(cluster: ChaosCluster, names: list[str]) -> Asyn
         await cluster.restart(name)
 
 
+async def node_with_record(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
+    """Choose a node, and wait until its state has the record for `with_edited_rows`."""
+    name = rng.choice(cluster.node_ids)
+    async with in_time("three nodes accepted no write"):
+        await _write(db)
+    await _until_scrubbed(cluster, name)  # a comparison flushes the record
+    return [name]
+
+
 @asynccontextmanager
 async def with_edited_rows(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
     """Change or delete a record that the load leaves alone, because only a comparison has to find a missing one."""
     (name,), variant = names, next(cluster.variants)
-    async with bus_kv.connect(options=cluster.connection) as db, in_time("three nodes accepted no write"):
-        await _write(db)
-    await _until_scrubbed(cluster, name)  # a comparison flushes the record
     await cluster.children[name].stop()
     async with _repaired(cluster, name):
         repairs = _repairs_of(cluster, name)

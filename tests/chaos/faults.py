@@ -424,6 +424,6 @@ FAULTS: dict[str, Fault] = {
         Fault("older-image", _primary_first, disk_faults.with_older_image, is_tolerated=False),
         Fault("damage-stopped", _node, disk_faults.damaged_while_stopped),
         Fault("damage-running", _node, disk_faults.damaged_while_running),
-        Fault("edit-rows", _node, disk_faults.with_edited_rows),
+        Fault("edit-rows", disk_faults.node_with_record, disk_faults.with_edited_rows),
     )
 }
