@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
+from typing import NamedTuple
 
 QUEUE = "bkv"
 """Queue group of the verbs that any node serves. It does not depend on the root."""
@@ -14,6 +15,11 @@ READ_ONLY = "read"
 REFRESHES = "~refresh"
 """Batches of refreshes go to `bkv.node.n1~refresh.request`. It is no token of its own, so permissions for
 `bkv.node.*.request` cover it."""
+RELAY = "~relay"
+"""Envelopes go to `bkv.node.n1~relay.inbox`. The permissions for `bkv.node.*.inbox` cover it, so clients cannot."""
+REPLY_BYTES_MAX = 4000
+"""nats-server disconnects a client that sends a line of more than 4096 bytes. The rest is room for a reply's sizes."""
+_VISIBLE = bytes(range(32, 127))
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _KEYSPACE_INBOX = re.compile(r"_keyspace\.([^.]+)\.[^.]+\Z")
@@ -29,6 +35,17 @@ def is_id(text: str) -> bool:
     return ID_PATTERN.match(text) is not None
 
 
+class Address(NamedTuple):
+    """What the subject of a plain request says."""
+
+    verb: str
+    scope: str
+    """The tokens after the verb: `orders`, `orders.read` or nothing."""
+    shard: str
+    is_direct: bool
+    """Whether it names a shard or a node."""
+
+
 @dataclass(frozen=True, slots=True)
 class Subjects:
     root: str = "bkv"
@@ -40,6 +57,26 @@ class Subjects:
     def verb(self, verb: str, node: str = "") -> str:
         """Return the subject of a verb on the given node (default: any node)."""
         return f"{self.root}.node.{node}.verb.{verb}" if node else f"{self.root}.{verb}"
+
+    def address_of(self, subject: str) -> Address:
+        """Take apart a subject from `verb` or `shard_verb`, with or without a keyspace."""
+        match tokens := subject[len(self.root) + 1 :].split("."):
+            case ["node", _, "verb", verb, *scope]:
+                return Address(verb, ".".join(scope), "", True)
+            case ["shard", shard, verb, *scope]:
+                return Address(verb, ".".join(scope), shard, True)
+            case _:
+                return Address(tokens[0], ".".join(tokens[1:]), "", False)
+
+    def are_inboxes(self, replies: bytes) -> bool:
+        """Return whether a server may reply on all these subjects, which are joined by spaces. They must be ASCII.
+
+        Otherwise a client could make the server write to JetStream, or send messages to the cluster in its name.
+        """
+        if len(replies) > REPLY_BYTES_MAX and max(map(len, replies.split(b" "))) > REPLY_BYTES_MAX:
+            return False
+        text = b" " + replies.lower()
+        return not (b" $" in text or f" {self.root}.".lower().encode() in text or text.translate(None, _VISIBLE))
 
     def verb_patterns(self, node: str, verbs: Iterable[str]) -> list[str]:
         """Return a node's subscriptions for verbs, with and without a keyspace.
@@ -53,9 +90,13 @@ class Subjects:
         """Return a node's subscriptions for batches, with and without a keyspace."""
         return [self.node_request(node), f"{self.node_request(node)}.>"]
 
-    def refresh_patterns(self, node: str) -> list[str]:
-        """Return the subscriptions that a node has on its connection for refreshes."""
-        return [f"{self.verb('refresh')}.>", *self.request_patterns(node + REFRESHES)]
+    def refresh_starts(self, node: str) -> tuple[str, ...]:
+        """Return the starts of the subscriptions that a node has on its connection for refreshes."""
+        return f"{self.verb('refresh')}.", self.node_request(node + REFRESHES)
+
+    def shard_verb(self, shard: str, verb: str) -> str:
+        """Return the subject of a verb on the shard's primary. With the verb ">", it has all subjects of the shard."""
+        return f"{self.root}.shard.{shard}.{verb}"
 
     def shard_request(self, shard: str) -> str:
         return f"{self.root}.shard.{shard}.request"
@@ -71,6 +112,9 @@ class Subjects:
 
     def node_inbox(self, node: str) -> str:
         return f"{self.root}.node.{node}.inbox"
+
+    def node_relay(self, node: str) -> str:
+        return self.node_inbox(node + RELAY)
 
     def heartbeat(self, node: str) -> str:
         return f"{self.root}.event.heartbeat.{node}"

@@ -41,7 +41,9 @@ from bus_kv.subjects import REFRESHES
 from nodes.context import Component, Context, NodeConfig
 from nodes.disk import NodeDisk
 from nodes.dispatch import Dispatcher
+from nodes.gateway.arrivals import default_keyspace
 from nodes.gateway.gateway import Gateway
+from nodes.gateway.relay import Relay
 from nodes.gateway.transactions import Transactions
 from nodes.gateway.unroutable import Unroutable, can_route
 from nodes.gateway.uploads import Uploads
@@ -135,13 +137,14 @@ class NodeMachine(Context):
         self.requests = Requests(self, effects, disk, replicas, tracer, self.payload, self._slices)
         self.suspicions = Suspicions(self, effects, replicas)
         prober = PeerProber(self, effects, replicas, calls)
-        self.weights = Weights(self, effects, prober, self.loads, self._heartbeats.publish)
+        self.weights = Weights(self, effects, prober, self._heartbeats.publish)
         sql_source = SqlSource(self, disk, replicas, tracer)
         self.sql = SqlGateway(self, effects, disk, calls, sql_source, self._map_reader, self.stats)
         self.gateway = Gateway(self, effects, replicas, tracer, self.payload, self.requests)
         self._transactions = Transactions(self, replicas, self.requests.request_ids, self.gateway)
         self.gateway.start_transaction = self._transactions.start
         self.gateway.start_alone = self._on_verb
+        self._relay = Relay(self, effects, replicas, self.gateway, self.peers)
         self._uploads = Uploads(self)
         self._unroutable = Unroutable(self, self._map_reader)
         self._handoffs = Handoffs(self, effects, disk, replicas)
@@ -168,6 +171,7 @@ class NodeMachine(Context):
             self._heartbeats,
             self._map_reader,
             self.gateway,
+            self._relay,
             self.sql,
             self.membership.snapshots,
             self.membership,
@@ -216,7 +220,7 @@ class NodeMachine(Context):
                     self._stall(log="")
                 self._on_durable(ticket)
             case machine.Responded(correlation, body):
-                if not self.calls.on_responded(event):
+                if not (self.calls.on_responded(event) or self._relay.on_responded(event)):
                     self.gateway.on_response(correlation, body, now_ns)
             case machine.Stored(correlation) if correlation == self.amnesia_guard.correlation:
                 self.amnesia_guard.on_stored(event)
@@ -247,9 +251,11 @@ class NodeMachine(Context):
     def _on_calls(self, calls: Calls) -> None:
         if (longest := max(map(len, calls.bodies))) > self.payload.own_bytes:
             self.payload.on_oversized(longest, self.now_ns)
-        self.weights.count(calls)
-        if not self.weights.relay(calls):
+        if calls.is_direct or self.weights.leads_all:
             self.gateway.accept(calls, self.now_ns)
+            self.weights.count(calls, led=len(calls.bodies))
+        else:
+            self.weights.count(calls, led=self._relay.accept(calls))
 
     def _on_message(self, message: Received) -> None:
         if len(message.body) > self.payload.own_bytes and message.channel in machine.REQUESTS:
@@ -263,6 +269,8 @@ class NodeMachine(Context):
                 self._dispatcher.on_replicate(message)
             case "verb":
                 self._on_verb(message)
+            case machine.ENVELOPES:
+                self._relay.on_message(message)
             case "node":
                 self._dispatcher.on_message(message)
             case "heartbeat":
@@ -441,7 +449,7 @@ class NodeMachine(Context):
 
     # ---- requests to any node: bkv.<verb> ----
 
-    def _on_verb(self, message: Received) -> None:
+    def _on_verb(self, message: Received, keyspace: str = "default") -> None:
         if self.gateway.is_full and message.name in VERBS and VERBS[message.name].kind in ("operation", "routed"):
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
             self.effects += [refusal] if refusal else []
@@ -457,8 +465,13 @@ class NodeMachine(Context):
         try:
             reply_to.codec, fields = decode_request(verb, message.body)
             scope = SubjectScope.parse(message.scope) if message.scope else None
+            if message.shard:
+                keyspace = default_keyspace(message, self.map)
+                self.weights.count_direct(1)
             if scope is not None:
                 scope.set_keyspace(fields)
+            elif keyspace != "default":
+                fields.setdefault("keyspace", keyspace)
             request = parse_request(verb, fields, self.sizes)
             if isinstance(request, DataRequest) and request.batch.atomic and self.map.keyspaces:
                 require_kinds(self.map.format, request.batch.kinds)  # a participant's refusal looks like a conflict
@@ -574,6 +587,8 @@ class NodeMachine(Context):
         interval_ns = self._heartbeats.interval_ns
         old, self.map = self.map, map
         self.replicas.set_format(map.format)
+        if map.format != old.format:
+            self._subscriptions.on_format()
         self._transactions.returned.clear()  # a coordinator is active, so the map will show them
         if interval_ns != self._heartbeats.interval_ns:
             self.beat()
@@ -586,9 +601,9 @@ class NodeMachine(Context):
             self._heartbeats.on_map(map)
             self.membership.on_map(map)
             self._handoffs.on_map(old, map)
-            self.weights.on_map()
             self.damage_guard.follow_map()
             self._scrubs.follow_map()
+        self.weights.on_map()
         self._resize()
         self.limits.update()
         self.gateway.on_map(map, self.now_ns)
@@ -637,7 +652,7 @@ class NodeMachine(Context):
             max_payload=self.payload.own_bytes,
             oversized_bytes=self.payload.oversized_bytes(self.now_ns),
             queue_weights=self.weights.queue_weights,
-            wants_relays=self.weights.wants_relays,
+            has_direct_requests=self.weights.has_direct_requests,
             is_short_of_subscriptions=self.weights.is_short_of_subscriptions,
         )
 
@@ -687,6 +702,7 @@ class NodeMachine(Context):
         """Adopt the map that the log has stored."""
         self.map = self._logged_map = self.gateway.map = shard_map.from_document(document)
         self.replicas.set_format(self.map.format)
+        self.weights.on_map()
 
     def start(self, now_ns: int) -> None:
         """Check that no other process has this node's id. `_run` follows."""
@@ -700,6 +716,7 @@ class NodeMachine(Context):
         self.is_running = True
         id, subjects = self.config.id, self.config.subjects
         self.effects += [Subscribe("verb", s, True) for s in subjects.verb_patterns(id, VERBS)]
+        self.effects.append(Subscribe(machine.ENVELOPES, id, True))
         for address in (id, id + REFRESHES):
             self.effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(address)]
         for group in self.replicas:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import bus_kv
 from bus_kv.core.disk import Clients, ReplicaRow, Watermark
-from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt, Span
+from bus_kv.core.machine import ADDRESSED, BATCHED, DIRECT, ENVELOPES, WEIGHT, AppendCompleted, Halt, Span
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import SEQ
@@ -41,6 +41,7 @@ from bus_kv.runtime.process import (
 from bus_kv.runtime.service import Service
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
+from nodes.gateway.arrivals import requests_in
 from nodes.groups.handoff import lacks_detached_range
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
@@ -57,8 +58,6 @@ from observability.traces import span_exporter
 log = logging.getLogger("bus_kv.node")
 
 DRAIN_S = 5.0
-RELAYS_END_S = 0.25
-"""Time for the followers to learn that this node takes no more relays. One that came too late would get no reply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,18 +203,21 @@ class NodeProcess:
             inbox_messages_max=options.knobs.inbox_messages_max,
             inbox_wait_ms=options.knobs.inbox_wait_ms,
             requests=self._requests,
-            apart=dict.fromkeys(self._subjects.refresh_patterns(options.id), self._refreshes),
+            refreshes=(self._refreshes, self._subjects.refresh_starts(options.id)),
             store=store,
             log=self._log,
             state=self._state,
             subjects={
                 "verb": (str, QUEUE),
                 WEIGHT: (str, QUEUE),
+                DIRECT: (partial(self._subjects.shard_verb, verb=">"), QUEUE),
+                ENVELOPES: (self._subjects.node_relay, ""),
                 "shard": (self._subjects.shard_request, ""),
                 "read": (self._subjects.shard_read, QUEUE),
                 "requests": (str, ""),
                 "replicate": (self._subjects.group_replicate, ""),
             },
+            requests_in=partial(requests_in, self._machine),
             refuse=self._machine.requests.refuse_overloaded,
             express=self._machine.express,
             after_turn=GarbageCollector().after_turn,
@@ -283,12 +285,9 @@ class NodeProcess:
     async def _leave(self) -> None:
         """Stop accepting requests, finish those in flight, and send a last heartbeat."""
         log.info("stopping: draining requests")
-        wanted_relays = self._machine.weights.wants_relays
         self._machine.weights.stop()
         self._driver.wake()
-        if wanted_relays:
-            await asyncio.sleep(RELAYS_END_S)
-        await self._driver.drain((WEIGHT, "verb", "shard", "read", "requests"), DRAIN_S)
+        await self._driver.drain((*ADDRESSED, *BATCHED), DRAIN_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 await self._driver.until(lambda: not self._machine.is_busy)

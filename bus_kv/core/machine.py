@@ -42,6 +42,25 @@ class Received(Struct):
     headers: Mapping[str, str] | None = None
     scope: str = ""
     """The rest of a request's subject, if it names a keyspace: `orders` or `orders.read`."""
+    shard: str = ""
+    """The shard in the subject of a plain request."""
+
+
+class Messages(Struct, gc=False):
+    """Messages on one subject, in order of arrival. A driver turns them into events."""
+
+    subject: bytes
+    replies: list[bytes]
+    """The reply subjects; empty bytes for a message without one."""
+    bodies: list[bytes]
+    headers: dict[int, dict[str, str]]
+    """The headers of the messages that have any, by position."""
+
+    def received(self, channel: str, name: str, scope: str = "", shard: str = "") -> list[Received | Calls]:
+        return [
+            Received(channel, name, body, self.replies[i].decode(errors="replace"), self.headers.get(i), scope, shard)
+            for i, body in enumerate(self.bodies)
+        ]
 
 
 CALLS = frozenset(verb for verb, row in KEY_VERBS.items() if row.may_be_gathered)
@@ -49,7 +68,7 @@ CALLS = frozenset(verb for verb, row in KEY_VERBS.items() if row.may_be_gathered
 
 
 class Calls(Struct, gc=False):
-    """Plain requests on one subject that were read together, as columns. A lone request is a column of one."""
+    """Plain requests with the same verb and scope, as columns. A lone request is a column of one."""
 
     verb: str
     scope: str
@@ -57,14 +76,26 @@ class Calls(Struct, gc=False):
     replies: list[bytes]
     """The reply subjects; empty bytes for a request that wants no reply."""
     bodies: list[bytes]
-    headers: Mapping[int, Mapping[str, str]] = {}
+    headers: dict[int, dict[str, str]] = {}
     """The headers of the requests that have any, by position."""
     is_direct: bool = False
-    """Whether the subject names this node."""
+    """Whether the requests were meant for this node: their subject names it or a shard, or they were relayed."""
+    keyspace: str = "default"
+    """The keyspace of a request that names none, if there is no scope."""
 
     def cut(self, start: int, end: int) -> Calls:
-        headers = {i - start: each for i, each in self.headers.items() if start <= i < end}
-        return Calls(self.verb, self.scope, self.replies[start:end], self.bodies[start:end], headers, self.is_direct)
+        return self.select(range(start, end))
+
+    def select(self, positions: Sequence[int]) -> Calls:
+        replies, bodies = [*map(self.replies.__getitem__, positions)], [*map(self.bodies.__getitem__, positions)]
+        headers = {at: self.headers[i] for at, i in enumerate(positions) if i in self.headers} if self.headers else {}
+        return Calls(self.verb, self.scope, replies, bodies, headers, self.is_direct, self.keyspace)
+
+    def extend(self, other: Calls) -> None:
+        if other.headers:
+            self.headers |= {len(self.bodies) + i: each for i, each in other.headers.items()}
+        self.replies += other.replies
+        self.bodies += other.bodies
 
 
 class Responded(Struct):
@@ -171,14 +202,6 @@ class Replies(Struct, gc=False):
     headers: Mapping[str, str] = {}
 
 
-class Relay(Struct, gc=False):
-    """Publish requests of other clients again, each with its own reply subject."""
-
-    subject: str
-    replies: Sequence[bytes]
-    bodies: Sequence[bytes]
-
-
 class SendRequest(Struct):
     """Publish a request. Its reply arrives as `Responded`. The machine handles the timeout."""
 
@@ -277,7 +300,6 @@ class Span(Struct):
 Effect: TypeAlias = (
     Publish
     | Replies
-    | Relay
     | SendRequest
     | Subscribe
     | StoreGet
@@ -347,7 +369,11 @@ PLAIN, BATCHED = "verb", ("shard", "read", "requests")
 """The channels of requests: single requests of any client, and batches from gateways and the Python client."""
 REQUESTS = (PLAIN, *BATCHED)
 WEIGHT = "weight"
-"""The channel of further subscriptions to plain requests, which a process can do without. They deliver to PLAIN."""
+"""The channel of further subscriptions to plain requests, which a process can do without."""
+DIRECT, ENVELOPES = "direct", "envelopes"
+"""The channels for all subjects of a shard on its primary, and for the requests that other nodes pass on."""
+ADDRESSED = (PLAIN, WEIGHT, DIRECT, ENVELOPES)
+"""On these channels, the subject of each message decides its event (nodes/gateway/arrivals.py)."""
 BATCHED_WAIT_FACTOR = 3
 """Batches may wait this many times longer, because refusing them wastes more work."""
 ABANDONED_FACTOR = 10
@@ -372,6 +398,8 @@ class Inbox:
         self._plain: deque[tuple[int, Received | Calls]] = deque()
         """(time of arrival, request)"""
         self._batched: deque[tuple[int, Received | Calls]] = deque()
+        self._open: dict[tuple[str, str, bool, str], Calls] = {}
+        """The columns that requests of the same kind can join: those added since the last turn."""
         self.size = 0
         """The number of events. Each request in `Calls` counts."""
 
@@ -403,18 +431,26 @@ class Inbox:
         return True
 
     def add_calls(self, calls: Calls, now_ns: int) -> Calls | None:
-        """Add as many requests as fit, and return the others."""
+        """Add as many requests as fit, and return the others. The inbox may extend the lists of `calls`.
+
+        A column costs as much as ten requests. So those from the subjects of many shards and from envelopes are joined.
+        """
         count = len(calls.bodies)
         taken = min(count, self._messages_max - (self.size - len(self._events) - len(self._batched)))
         self.size += taken
-        if taken == count <= CALLS_MAX:
+        known = self._open.get(kind := (calls.verb, calls.scope, calls.is_direct, calls.keyspace))
+        if taken == count and known is not None and len(known.bodies) + count <= CALLS_MAX:
+            known.extend(calls)
+        elif taken == count <= CALLS_MAX:
             self._plain.append((now_ns, calls))
+            self._open[kind] = calls
         else:
             self._plain += [(now_ns, calls.cut(at, min(at + CALLS_MAX, taken))) for at in range(0, taken, CALLS_MAX)]
         return calls.cut(taken, count) if taken < count else None
 
     def popleft(self) -> Event:
         plain, batched = self._plain, self._batched
+        self._open.clear()
         if self._events:
             event = self._events.popleft()
         else:
@@ -434,6 +470,7 @@ class Inbox:
 
     def _take_older(self, requests: deque[tuple[int, Received | Calls]], since_ns: int) -> list[Received | Calls]:
         late = []
+        self._open.clear()
         while requests and requests[0][0] < since_ns:
             late.append(request := requests.popleft()[1])
             self.size -= len(request.bodies) if isinstance(request, Calls) else 1

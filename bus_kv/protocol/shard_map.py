@@ -400,6 +400,11 @@ class ShardMap:
     def shard_at(self, keyspace: str, position: bytes) -> Shard | None:
         return _owner(self._index.ordered.get(keyspace), position)
 
+    def keyspace_of(self, shard: str) -> str:
+        """Return the keyspace of a shard, also of one that was merged into another, or "" if the map lacks it."""
+        known = self.shards.get(shard) or self.shards.get(self.merged.get(shard, ""))
+        return known.keyspace if known else ""
+
     def has_shards_for(self, keyspaces: Sequence[str], keys: Sequence[bytes]) -> bool:
         """Return whether each key has a shard in the keyspace at the same position."""
         return self._index.without_gaps.issuperset(keyspaces) or all(map(self.shard_of, keyspaces, keys))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from bus_kv.core import machine as m
@@ -18,7 +18,6 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
 from bus_kv.runtime.clock import Clock
-from bus_kv.runtime.frames import Messages
 from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus, Subscription
 
 log = logging.getLogger("bus_kv")
@@ -63,11 +62,12 @@ class Driver:
         inbox_messages_max: int,
         inbox_wait_ms: int = 1000,
         requests: NatsBus | None = None,
-        apart: Mapping[str, NatsBus] | None = None,
+        refreshes: tuple[NatsBus, tuple[str, ...]] | None = None,
         store: MapStore | None = None,
         log: DiskLog | None = None,
         state: State | None = None,
         subjects: dict[str, tuple[Callable[[str], str], str]] | None = None,
+        requests_in: Callable[[m.Messages], list[m.Received | m.Calls]] | None = None,
         refuse: Callable[[m.Received | m.Calls], m.Publish | m.Replies | None] | None = None,
         express: Callable[[m.Received], m.Publish | None] | None = None,
         after_turn: Callable[[], None] = lambda: None,
@@ -78,8 +78,9 @@ class Driver:
         """Create a driver.
 
         - `requests`: a second connection, for incoming requests.
-        - `apart`: the subjects whose requests arrive on yet another connection.
+        - `refreshes`: yet another connection, and the starts of the subjects whose requests arrive on it.
         - `subjects`: for `Subscribe`, channel -> (function from name to subject, queue group).
+        - `requests_in`: returns the events for messages on the channels ADDRESSED.
         - `refuse`: replies to a request that finds the inbox full or has waited too long.
         - `express`: replies to a message that must not wait for a turn, such as a probe.
         - `after_turn`: called when a turn's effects are performed.
@@ -90,7 +91,8 @@ class Driver:
         self.machine = machine
         self.halt: m.Halt | None = None
         self._bus, self._clock, self._store, self._log = bus, clock, store, log
-        self._requests, self._apart = requests or bus, apart or {}
+        self._requests, self._requests_in = requests or bus, requests_in
+        self._refreshes, self._refresh_starts = refreshes or (bus, ())
         self._state = state
         self._subjects = subjects or {}
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
@@ -118,7 +120,7 @@ class Driver:
         self._leaving: dict[NatsBus, list[Subscription]] = {}
         """The subscriptions that this turn has ended."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._buses = [bus, self._requests, *dict.fromkeys(self._apart.values())]
+        self._buses = [*dict.fromkeys([bus, self._requests, self._refreshes])]
         for each in self._buses:
             each.after_read = self._turn_now
 
@@ -150,36 +152,35 @@ class Driver:
 
         If the subject ends with `>`, the tokens that match it become the event's `scope`.
         """
-        is_spare = channel == m.WEIGHT
-        channel = m.PLAIN if is_spare else channel
         name_at = -2 if channel in ("shard", "read", "replicate") else -1
         scope_at = subject.count(".") if subject.endswith(".>") else 0
-        is_direct = subject.removesuffix(".>").endswith(".verb.*")
 
-        def on_messages(messages: Messages) -> None:
-            tokens, now_ns = messages.subject.decode(errors="replace").split(".", scope_at or -1), self._clock.now_ns()
+        def events_in(messages: m.Messages) -> list[m.Received | m.Calls]:
+            tokens = messages.subject.decode(errors="replace").split(".", scope_at or -1)
             name, scope = tokens[-2:] if scope_at else (tokens[name_at], "")
-            if channel == m.PLAIN and name in m.CALLS:
-                calls = m.Calls(name, scope, messages.replies, messages.bodies, messages.headers, is_direct)
-                if (refused := self._inbox.add_calls(calls, now_ns)) is not None:
-                    self._refuse_all([refused])
-                return
-            for i, body in enumerate(messages.bodies):
-                reply = messages.replies[i].decode(errors="replace")
-                message = m.Received(channel, name, body, reply, messages.headers.get(i), scope)
-                if reply and self._express is not None and (answer := self._express(message)) is not None:
+            return messages.received(channel, name, scope)
+
+        read = self._requests_in if channel in m.ADDRESSED and self._requests_in else events_in
+
+        def on_messages(messages: m.Messages) -> None:
+            now_ns = self._clock.now_ns()
+            for event in read(messages):
+                if isinstance(event, m.Calls):
+                    if (refused := self._inbox.add_calls(event, now_ns)) is not None:
+                        self._refuse_all([refused])
+                elif event.reply and self._express is not None and (answer := self._express(event)) is not None:
                     self._perform(answer)
                     self._bus.write()
-                elif not self._inbox.add(message, now_ns):
-                    self._refuse_all([message])
+                elif not self._inbox.add(event, now_ns):
+                    self._refuse_all([event])
 
-        bus = self._bus_of(channel, subject)
-        return bus.listen(
-            subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=channel == m.PLAIN
-        )
+        bus, is_spare, gathers = self._bus_of(channel, subject), channel == m.WEIGHT, channel in m.ADDRESSED
+        return bus.listen(subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=gathers)
 
     def _bus_of(self, channel: str, subject: str) -> NatsBus:
-        return self._apart.get(subject, self._requests) if channel in (*m.REQUESTS, m.WEIGHT) else self._bus
+        if channel not in (*m.REQUESTS, *m.ADDRESSED):
+            return self._bus
+        return self._refreshes if subject.startswith(self._refresh_starts) else self._requests
 
     def replace(self, machine: m.Machine) -> None:
         """Use another machine from the next `run` on. Queued events are dropped."""
@@ -301,9 +302,6 @@ class Driver:
                 # The machine knows only the max_payload of the first connection.
                 is_small = max(map(len, effect.bodies), default=0) < MAX_PAYLOAD_BYTES_MIN - HEADERS_BYTES
                 (self._requests if is_small else self._bus).queue_all(effect.subjects, effect.bodies, effect.headers)
-            case m.Relay():
-                addresses = map(f"{effect.subject} ".encode().__add__, effect.replies)
-                self._requests.queue_all([*map(bytes.rstrip, addresses)], effect.bodies, {})
             case m.SendRequest():
                 self._bus.ask(effect.correlation, effect.subject, effect.body, effect.headers)
             case m.StoreGet(correlation, key):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from msgspec import Struct
+from bus_kv.core.machine import Messages
 
 STATUS = "Status"
 """The name under which `parse_headers` returns the code of a status message, such as "503" for "no responders"."""
@@ -21,17 +21,6 @@ class Receiver(Protocol):
 
 
 R = TypeVar("R", bound=Receiver)
-
-
-class Messages(Struct, gc=False):
-    """Messages on one subject, in order of arrival."""
-
-    subject: bytes
-    replies: list[bytes]
-    """The reply subjects; empty bytes for a message without one."""
-    bodies: list[bytes]
-    headers: dict[int, dict[str, str]]
-    """The headers of the messages that have any, by position."""
 
 
 class Splitter(Generic[R]):

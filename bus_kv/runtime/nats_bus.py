@@ -28,7 +28,7 @@ from nats.js.api import ClusterInfo, DiscardPolicy, Header, StorageType, StreamC
 from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 
 from bus_kv.core.effects import Dropped
-from bus_kv.core.machine import Responded, Stored
+from bus_kv.core.machine import Messages, Responded, Stored
 from bus_kv.core.samples import NatsPeer
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
@@ -37,9 +37,10 @@ from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages.heartbeat import machine_name
 from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.frames import STATUS, Messages, Splitter, frame, frames, header_block
+from bus_kv.runtime.frames import STATUS, Splitter, frame, frames, header_block
 from bus_kv.runtime.nats_client import NatsClient
 from bus_kv.runtime.rights import Rights
+from bus_kv.subjects import REPLY_BYTES_MAX, Subjects
 
 log = logging.getLogger("bus_kv.bus")
 
@@ -67,12 +68,9 @@ WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
 
 NAME_CHARS_MAX = 64
-REPLY_BYTES_MAX = 4000
-"""nats-server disconnects a client that sends a line of more than 4096 bytes. The rest is room for a reply's sizes."""
 SUBSCRIPTIONS_FREE = 8
 """Spare subscriptions leave this many free. When its account is updated, a server closes a connection at its limit."""
 GATHERED_MESSAGES_MAX, GATHERED_BYTES_MAX = 64, 64 << 10
-_VISIBLE = bytes(range(32, 127))
 
 
 class BusError(BusKVError):
@@ -173,7 +171,7 @@ class NatsBus:
         """Whether the last reconnect went straight to another server. Then only the former one was lost."""
         self._lost = "", 0
         """The name of the last server that was lost, and the uptime then."""
-        self._root = f"{options.root}.".lower().encode() if sends_replies else b""
+        self._subjects, self._sends_replies = Subjects(options.root), sends_replies
         self.on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
         self._rights = Rights(options.user_label, self._inbox, options.root)
@@ -551,7 +549,7 @@ class NatsBus:
         found, others = splitter.split(data)
         for subscription, messages in found:
             text = b" ".join(messages.replies)
-            if text and self._root and self._may_be_forbidden(text, messages.replies):
+            if text and self._sends_replies and not self._subjects.are_inboxes(text):
                 messages = self._allowed(messages)
             try:
                 if messages.bodies:
@@ -562,21 +560,16 @@ class NatsBus:
             self.after_read()
         return others
 
-    def _may_be_forbidden(self, text: bytes, replies: list[bytes]) -> bool:
-        """Check all reply subjects at once. `text` joins them."""
-        is_long = len(text) > REPLY_BYTES_MAX and max(map(len, replies)) > REPLY_BYTES_MAX
-        return bool(is_long or b"$" in text or self._root in text.lower() or text.translate(None, _VISIBLE))
-
     def _allowed(self, messages: Messages) -> Messages:
         """Drop the messages whose reply subject is no inbox.
 
-        Otherwise a client could make this process write to JetStream, or send messages to the cluster in its name. Case
-        is ignored, as in `Rights`: the server's refusal of a reply must not pass for that of this process's requests.
+        Case is ignored, as in `Rights`: the server's refusal of a reply must not pass for that of this process's
+        requests.
         """
-        allowed = Messages(messages.subject, [], [], {})
+        allowed, root = Messages(messages.subject, [], [], {}), f"{self._subjects.root}.".lower()
         for i, (reply, body) in enumerate(zip(messages.replies, messages.bodies, strict=True)):
             text = reply.decode(errors="replace").lower()
-            if text.startswith(("$", self._root.decode())) or not text.isprintable() or len(reply) > REPLY_BYTES_MAX:
+            if text.startswith(("$", root)) or not text.isprintable() or len(reply) > REPLY_BYTES_MAX:
                 error = MalformedRequest(f"the reply subject must be an inbox, not {reply[:100]!r}")
                 for warning in self._dropped.note("NATS", error):
                     log.warning("%s", warning.message)

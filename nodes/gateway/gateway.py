@@ -86,8 +86,8 @@ class Gateway(Router[Caller]):
         """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
         self.start_transaction: Callable[[DataRequest, tuple[str, int], Respond], None]
         """Starts a transaction that spans groups. Set by the node."""
-        self.start_alone: Callable[[Received], None]
-        """Handles a request that `accept` cannot take, which is nearly always an invalid one. Set by the node."""
+        self.start_alone: Callable[[Received, str], None]
+        """Handles a request that `accept` cannot take, usually an invalid one, and its default keyspace."""
 
     # ---- columns of gets, and of writes of one key ----
 
@@ -104,7 +104,7 @@ class Gateway(Router[Caller]):
             return
         try:
             scope = SubjectScope.parse(calls.scope) if calls.scope else None
-            keyspace = scope.keyspace if scope else "default"
+            keyspace = scope.keyspace if scope else calls.keyspace
             columns, levels, codecs = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
             if scope is not None:
                 scope.check({*columns.keyspaces}, has_writes=calls.verb != "get")
@@ -135,7 +135,8 @@ class Gateway(Router[Caller]):
             self.accept(calls.cut(count // 2, count), now_ns)
             return
         reply = calls.replies[0].decode(errors="replace")
-        self.start_alone(Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope))
+        message = Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope)
+        self.start_alone(message, calls.keyspace)
 
     def _set_reply_options(self, calls: Calls, columns: Columns[Caller], codecs: list[Codec], now_ns: int) -> None:
         """Put a ReplyTo in place of each reply subject whose reply needs another codec or ends a span."""

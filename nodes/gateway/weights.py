@@ -6,32 +6,34 @@ on a subject is the number of its further subscriptions. Weights decide only who
 While there is traffic, each tick takes these steps:
 
 1. `_measure` finds the subjects that have traffic.
-2. `_choose` turns them, the node's share of the load, and the weights of frozen nodes into weights.
+2. `_choose` gives a weight to those whose keys this node leads, and to those on which a frozen node gets requests.
 3. `_step` changes the subscriptions, a few at a time.
-
-Under heavy load even the few requests at the other nodes are costly, so these nodes `relay` them unread.
 """
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from bus_kv.core.effects import Effects
-from bus_kv.core.loads import Loads
-from bus_kv.core.machine import CALLS, WEIGHT, Calls, Relay, Subscribe
+from bus_kv.core.machine import CALLS, WEIGHT, Calls, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages.heartbeat import Heartbeat
-from bus_kv.protocol.shard_map import GroupState, NodeState
+from bus_kv.protocol.messages.relay import RELAY_FORMAT
+from bus_kv.protocol.shard_map import NodeState
+from bus_kv.subjects import READ_ONLY
 from nodes.context import TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
-from nodes.status.prober import PeerProber
+from nodes.status.prober import Peer, PeerProber
 
 SCOPED = ".>"
 SUBJECTS = [verb + end for verb in sorted(CALLS) for end in ("", SCOPED)]
-"""The subjects that get weights, without the root."""
+"""The subjects that every node has, without the root. One keyspace's subject, such as `put.orders`, can have a weight
+too."""
+DIRECT = "direct"
+"""Stands for all direct requests among the subjects with traffic. They need no weight."""
+SHARD = "shard."
 
 TICK_NS = 100 * MILLISECOND_NS
 HOLD_NS = 5 * SECOND_NS
@@ -39,86 +41,91 @@ HOLD_NS = 5 * SECOND_NS
 RATIO = 16
 """Requests for a primary per request for another node, also a frozen one. It gives the primary nine in ten. More does
 not pay: a NATS server scans the whole queue group for each request that it gets from another server."""
-BUSY_PER_S = 2000
-"""From this rate on a primary asks for relays. Below it, a forwarded request is safer: it survives a failover."""
-RELAYED_BYTES_MAX, REPLY_BYTES_MAX = 32 << 10, 512
-"""A relayed body and reply subject are so short that every NATS server accepts them."""
 ROOM = 16_384
 """The most subscriptions that a node adds, on all subjects together."""
 USUAL_PART = 4
 """Without a frozen node, the weights take at most this part of the room, so that a successor can exceed them."""
-GAIN_MIN = 1.25
-"""Weights must multiply the requests that reach their primary by this much. They do not if all nodes lead alike."""
-SHARE_STEP = 0.1
-"""Smaller changes of the node's share of the load change no weight."""
+SAMPLE = 32
+LED_FROM, LED_UNTIL = 0.8, 0.6
+"""A node takes a weight if it leads the keys of 80 % of at least 32 requests on a subject, and keeps it down to 60 %.
+With less, it would relay more than it saves, and these relays should be the work of the idle nodes."""
+SAMPLES_MAX = 128
+"""The most subjects of single keyspaces that can have a weight. Each heartbeat lists them."""
 LIMIT_KEPT_NS = 600 * SECOND_NS
 """After this time a node tries again to exceed a limit of NATS, which may have been raised."""
 
-_IS_SCOPE = re.compile(r"[A-Za-z0-9_-]{1,64}(\.read)?").fullmatch
+
+@dataclass(slots=True)
+class _Sample:
+    """The requests that NATS has given to this node on one subject. They are a random sample of all."""
+
+    until_ns: int = 0
+    count: int = 0
+    led: int = 0
+    is_led: bool = False
 
 
 @dataclass(eq=False)
 class Weights(TimedComponent):
     _effects: Effects
     prober: PeerProber
-    _loads: Loads
     _announce: Callable[[], None]
     """Publishes a heartbeat at once."""
 
     def __post_init__(self) -> None:
         self._counts: defaultdict[str, int] = defaultdict(int)
-        """Subject -> requests since `_tick_ns`."""
-        self._tick_ns = 0
-        """Time of the last tick; 0 if none is scheduled."""
+        """One of SUBJECTS, or DIRECT -> requests since the last tick."""
+        self._is_ticking = False
         self._active: dict[str, int] = {}
-        """Subject with traffic -> time until which that counts."""
-        self._busy_until_ns = 0
-        self._leader = ""
-        """The node that leads all groups, if there is one that may get relays."""
-        self._share = 0.0
+        """One of SUBJECTS with traffic, or DIRECT -> time until which that counts."""
+        self._samples: dict[str, _Sample] = {}
+        """By exact subject. A node that leads all groups needs none."""
+        self._primaries: list[str] = []
+        """The nodes that are up and lead a group with shards."""
+        self.leads_all = False
         self._wanted: dict[str, int] = {}
         self._held: dict[str, int] = {}
         """The weights that the node has subscribed to. They approach `_wanted`."""
         self._room = ROOM
         self._is_stopped = False
         self.queue_weights: dict[str, int] = {}
-        self.wants_relays = self.is_short_of_subscriptions = False
+        self.has_direct_requests = self.is_short_of_subscriptions = False
         """Three fields of the heartbeat."""
 
     # ---- events ----
 
-    def count(self, calls: Calls) -> None:
+    def count(self, calls: Calls, led: int) -> None:
+        """Count requests. This node leads the keys of `led` of them."""
+        if calls.is_direct:
+            self.count_direct(len(calls.bodies))
+            return
         self._counts[calls.verb + SCOPED if calls.scope else calls.verb] += len(calls.bodies)
-        if not self._tick_ns:
-            self._schedule_tick()
+        self._keep_ticking()
+        if self.leads_all:
+            return
+        subject = f"{calls.verb}.{calls.scope}" if calls.scope else calls.verb
+        if subject not in self._samples and led and len(self._samples) < SAMPLES_MAX and self._is_known(subject):
+            self._samples[subject] = _Sample()
+        if sample := self._samples.get(subject):
+            sample.until_ns = self._node.now_ns + HOLD_NS
+            sample.count += len(calls.bodies)
+            sample.led += led
 
-    def relay(self, calls: Calls) -> bool:
-        """Pass requests unread to a busy primary, which replies to their callers. Return False to leave them here.
-
-        They share the fate of the requests that NATS gives to the primary: if it crashes, they get no reply.
-        """
-        primary = self.prober.peers.get(self._leader)
-        if primary is None or not primary.wants_relays or not primary.followed_in or primary.probed_ns:
-            return False
-        # NATS lets no client pass on the reply subject of a request from another account or cluster.
-        is_foreign = b"_R_." in (replies := b" ".join(calls.replies)) or b"_GR_." in replies
-        is_long = max(map(len, calls.bodies)) > RELAYED_BYTES_MAX or max(map(len, calls.replies)) > REPLY_BYTES_MAX
-        if calls.is_direct or calls.headers or is_foreign or is_long or self._node.config.forbidden():
-            return False
-        # A relayed refresh would arrive on the connection of the bulk writes (C15).
-        if calls.verb == "refresh" or (calls.scope and not _IS_SCOPE(calls.scope)):
-            return False
-        subject = self._node.config.subjects.verb(calls.verb, self._leader)
-        self._effects.append(Relay(f"{subject}.{calls.scope}" if calls.scope else subject, calls.replies, calls.bodies))
-        return True
+    def count_direct(self, count: int) -> None:
+        self._counts[DIRECT] += count
+        self._keep_ticking()
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         self.prober.on_heartbeat(beat)
-        if beat.queue_weights and not self._tick_ns:
-            self._schedule_tick()
+        if beat.queue_weights or beat.has_direct_requests:
+            self._keep_ticking()
 
     def on_map(self) -> None:
-        if self._tick_ns:
+        map = self._node.map
+        primaries = dict.fromkeys([group.primary for group in map.groups.values() if map.shards_of(group.id)])
+        self.leads_all = [*primaries] == [self._node.config.id]
+        self._primaries = [id for id in primaries if id in map.nodes and map.nodes[id].state is NodeState.UP]
+        if self._is_ticking:
             self._choose()
 
     def on_refused(self, room: int, now_ns: int) -> None:
@@ -136,7 +143,7 @@ class Weights(TimedComponent):
 
     def stop(self) -> None:
         """Give all weights up, at once and for good, because the process is about to leave the queue group."""
-        self._is_stopped, self._wanted, self.wants_relays = True, {}, False
+        self._is_stopped, self._wanted = True, {}
         self._step(ROOM)
 
     def _forget_limit(self) -> None:
@@ -146,13 +153,21 @@ class Weights(TimedComponent):
         self.prober.check()
         self._measure()
         self._choose()
-        self._tick_ns = 0
-        if self._active or self._wanted or any([peer.weights for peer in self.prober.peers.values()]):
-            self._schedule_tick()
+        self._is_ticking = False
+        is_watching = any([peer.attracts_requests for peer in self.prober.peers.values()])
+        if self._active or self._samples or self._wanted or is_watching:
+            self._keep_ticking()
 
-    def _schedule_tick(self) -> None:
-        self._tick_ns = self._node.now_ns
-        self.timers.start("tick", self._tick_ns + TICK_NS, self._tick)
+    def _keep_ticking(self) -> None:
+        if not self._is_ticking:
+            self._is_ticking = True
+            self.timers.start("tick", self._node.now_ns + TICK_NS, self._tick)
+
+    def _is_known(self, subject: str) -> bool:
+        """Callers choose the end of a subject. A wildcard or a space in it must not get into a subscription."""
+        verb, _, scope = subject.partition(".")
+        is_scope = not scope or scope.removesuffix(f".{READ_ONLY}") in self._node.map.keyspaces
+        return subject in SUBJECTS or (verb in CALLS and is_scope)
 
     # ---- 1. the traffic ----
 
@@ -164,56 +179,52 @@ class Weights(TimedComponent):
             if count > 1 or any([subject in peer.weights for peer in peers]):
                 self._active[subject] = now_ns + HOLD_NS
         self._active = {subject: until_ns for subject, until_ns in self._active.items() if now_ns < until_ns}
-        if sum(counts.values()) * SECOND_NS >= BUSY_PER_S * (now_ns - self._tick_ns):
-            self._busy_until_ns = now_ns + SECOND_NS
+        self._samples = {subject: sample for subject, sample in self._samples.items() if now_ns < sample.until_ns}
+        for sample in self._samples.values():
+            if sample.count >= SAMPLE:
+                sample.is_led = sample.led >= sample.count * (LED_UNTIL if sample.is_led else LED_FROM)
+                sample.count = sample.led = 0
+        if self.has_direct_requests != (DIRECT in self._active):
+            self.has_direct_requests = DIRECT in self._active
+            self._announce()
 
     # ---- 2. the weights ----
 
     def _choose(self) -> None:
-        node, shares = self._node, self._shares()
+        node, weights = self._node, dict[str, float]()
+        up = [id for id, known in node.map.nodes.items() if known.state is NodeState.UP]
+        takers = self._primaries or up
         # Requests have a connection of their own. Without the other one, a node can serve few of them.
-        share = shares.get(node.config.id, 0) if not self._is_stopped and node.config.is_connected() else 0
-        if share in (0, 1) or not self._share or abs(share - self._share) > SHARE_STEP:
-            self._share = share
-        nodes = sum([known.state is not NodeState.DOWN for known in node.map.nodes.values()])
-        weights: dict[str, float] = {}
-        if nodes * sum([each * each for each in shares.values()]) >= GAIN_MIN:
-            weights = _fit(dict.fromkeys(self._active, self._share * RATIO * (nodes - 1)), self._room // USUAL_PART)
-        if frozen := self.prober.frozen():
-            for subject in SUBJECTS:
-                lost = sum([1 + peer.weights.get(subject, 0) for peer in frozen])
-                if subject in self._active or lost > len(frozen):
-                    weights[subject] = max(weights.get(subject, 0), self._share * RATIO * lost)
+        if node.config.id in takers and not self._is_stopped and node.config.is_connected():
+            others = sum([known.state is not NodeState.DOWN for known in node.map.nodes.values()]) - 1
+            led = [subject for subject, sample in self._samples.items() if sample.is_led]
+            led = [subject for subject in self._active if subject != DIRECT] if self.leads_all else led
+            weights = _fit(dict.fromkeys(led if self._primaries else (), RATIO * others), self._room // USUAL_PART)
+            if frozen := self.prober.frozen():
+                for subject, weight in self._outweighing(frozen, len(takers)).items():
+                    weights[subject] = max(weights.get(subject, 0), weight)
         wanted = {subject: int(weight) for subject, weight in _fit(weights, self._room).items() if weight >= 1}
-        primaries = {group.primary if group.state is GroupState.ACTIVE else "" for group in node.map.groups.values()}
-        # Between regions nothing is relayed: a get at ONE would leave its region.
-        self._leader = primaries.pop() if len(primaries) == 1 and not node.map.round_trip_ms else ""
-        wants_relays = bool(wanted) and self._leader == node.config.id and node.now_ns < self._busy_until_ns
-        if wants_relays != self.wants_relays:
-            self.wants_relays = wants_relays
-            self._announce()
         if wanted != self._wanted:
             self._wanted = wanted
             self._step()
 
-    def _shares(self) -> dict[str, float]:
-        """Return the share of the load that each node leads. If no node that is up leads any, all have the same."""
-        map = self._node.map
-        up = [id for id, known in map.nodes.items() if known.state is NodeState.UP]
-        led: defaultdict[str, float] = defaultdict(float)
-        for group in map.groups.values():
-            if group.primary in up and map.shards_of(group.id):
-                load = self._loads.of(group.id)
-                led[group.primary] += 1 + ((load and load.operations_s) or 0)  # idle groups count alike
-        loads = led or dict.fromkeys(up, 1.0)
-        total = sum(loads.values())
-        return {id: load / total for id, load in loads.items()}
+    def _outweighing(self, frozen: list[Peer], takers: int) -> dict[str, float]:
+        """Return this node's part of the weights that leave frozen nodes one request in RATIO."""
+        map, weights = self._node.map, dict[str, float]()
+        announced = [subject for peer in frozen for subject in peer.weights if self._is_known(subject)]
+        for subject in dict.fromkeys([*[subject for subject in SUBJECTS if subject in self._active], *announced]):
+            weights[subject] = RATIO * sum([1 + peer.weights.get(subject, 0) for peer in frozen]) / takers
+        if map.format >= RELAY_FORMAT and DIRECT in self._active:
+            for id in [id for peer in frozen for id in peer.groups]:
+                if id in map.groups and map.groups[id].primary == self._node.config.id:
+                    weights |= {f"{SHARD}{shard.id}.>": RATIO for shard in map.shards_of(id)}
+        return weights
 
     # ---- 3. the subscriptions ----
 
     def _step(self, changes_max: int = CHANGES_MAX) -> None:
         held, wanted, left = self._held, self._wanted, changes_max
-        changes = sorted([(wanted.get(subject, 0) - held.get(subject, 0), subject) for subject in SUBJECTS])
+        changes = sorted([(wanted.get(subject, 0) - held.get(subject, 0), subject) for subject in held | wanted])
         for change, subject in changes:  # reductions come first, because they make room
             if change := max(-left, min(change, left)):
                 left -= abs(change)
@@ -226,6 +237,8 @@ class Weights(TimedComponent):
         if held != wanted:
             self.timers.start("step", self._node.now_ns + PAUSE_NS, self._step)
             announced |= {subject: max(self.queue_weights.get(subject, 0), wanted.get(subject, 0)) for subject in held}
+        # A heartbeat has no room for thousands of shards.
+        announced = {subject: weight for subject, weight in announced.items() if not subject.startswith(SHARD)}
         if announced != self.queue_weights:
             self.queue_weights = announced
             self._announce()

@@ -52,10 +52,8 @@ class SubjectScope(NamedTuple):
         # A batch or a transaction may consist of reads.
         has_writes = request.batch.has_writes if isinstance(request, DataRequest) else VERBS[verb].access != "read"
         self.check((), has_writes)
-        if isinstance(request, ReceiptRequest):
-            shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
-            if shard is not None and shard.keyspace != self.keyspace:
-                raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
+        if isinstance(request, ReceiptRequest) and map.keyspace_of(request.shard) not in ("", self.keyspace):
+            raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
 
     def check(self, keyspaces: Iterable[object], has_writes: bool) -> None:
         """Refuse other keyspaces (K1), and writes on a read-only subject (K2). Raises Forbidden."""

@@ -7,11 +7,12 @@ from itertools import islice
 
 from bus_kv.core.disk import Truncation
 from bus_kv.core.effects import Effects
-from bus_kv.core.machine import Effect, Publish, Subscribe
+from bus_kv.core.machine import DIRECT, Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json, unshaped
 from bus_kv.protocol.messages.base import FetchPiece, Large, Piece, encode, to_wire
 from bus_kv.protocol.messages.events import TruncationEvent
+from bus_kv.protocol.messages.relay import RELAY_FORMAT
 from bus_kv.protocol.messages.replication import Notices, ToReplica
 from bus_kv.protocol.requests import SLICE_NUMBERS
 from bus_kv.protocol.shard_map import Shard
@@ -106,6 +107,8 @@ CHANNELS = {
 A primary listens for requests before it is ACTIVE, because clients learn of the activation at the same time. Until
 then it also listens on `replicate`: a group that never was ACTIVE has no members to seal, so this is how it learns
 of a later epoch.
+
+From RELAY_FORMAT on, a primary has DIRECT in place of `shard` and `read`: one subscription for all subjects of a shard.
 """
 
 CHANGES_MAX = 250
@@ -133,6 +136,9 @@ class Subscriptions(TimedComponent):
         if wanted != self._channels.get(replica.id):
             self._channels[replica.id], self.shards = wanted, None
 
+    def on_format(self) -> None:
+        self.shards = None
+
     def leave(self, group: str) -> None:
         """Unsubscribe a replica that was removed."""
         self._channels.pop(group, None)
@@ -142,10 +148,13 @@ class Subscriptions(TimedComponent):
         """Begin to change the subscriptions. The node calls this if `shards` are not those of its map."""
         map = self._node.map
         self.shards = map.shards
+        by_group = self._channels
+        if map.format >= RELAY_FORMAT:
+            by_group = {group: _with_direct(channels) for group, channels in by_group.items()}
         wanted = {
             (channel, name): None
-            for channel in ("replicate", "shard", "read")  # the most urgent first
-            for group, channels in self._channels.items()
+            for channel in ("replicate", DIRECT, "shard", "read")  # the most urgent first
+            for group, channels in by_group.items()
             if channel in channels
             for name in ([group] if channel == "replicate" else [s.id for s in map.shards_of(group)])
         }
@@ -160,3 +169,9 @@ class Subscriptions(TimedComponent):
             self._effects.append(Subscribe(*key, is_wanted))
         if self._changes:
             self.timers.start("change", self._node.now_ns + PAUSE_NS, self._change_some)
+
+
+def _with_direct(channels: tuple[str, ...]) -> tuple[str, ...]:
+    if "shard" not in channels:
+        return channels
+    return ("replicate", DIRECT) if "replicate" in channels else (DIRECT,)

@@ -1,8 +1,8 @@
 """Watches the nodes that attract plain requests (gateway/weights.py), because their silence would go unnoticed.
 
 A request that NATS delivers to a crashed or frozen primary passes no gateway that could report it. So a follower probes
-a primary that has announced a weight, whenever the log's messages pause. A primary that has just become idle, serves
-only gets or is overloaded answers the probe, and is not suspected.
+a primary that has announced a weight or direct requests, whenever the log's messages pause. A primary that has just
+become idle, serves only gets or is overloaded answers the probe, and is not suspected.
 
 A frozen node keeps its subscriptions until NATS drops it. Probes also tell it from a node that is gone.
 """
@@ -30,7 +30,10 @@ NO_REPLY = "it attracts requests, and its followers get no reply"
 @dataclass(slots=True)
 class Peer:
     weights: dict[str, int] = field(default_factory=dict)
-    wants_relays: bool = False
+    attracts_requests: bool = False
+    """Whether it has weights, or gets direct requests."""
+    groups: list[str] = field(default_factory=list)
+    """The groups that it led at its last heartbeat. It has subscribed to the subjects of their shards."""
     heard_ns: int = 0
     probed_ns: int = 0
     """Time of the first probe since `heard_ns`, or 0."""
@@ -44,12 +47,14 @@ class PeerProber:
         self.peers: dict[str, Peer] = {}
         """The other nodes that NATS is assumed to deliver requests to."""
 
-    def on_heartbeat(self, beat: Heartbeat) -> None:
+    def on_heartbeat(self, beat: Heartbeat, has_groups: bool = True) -> None:
         if beat.node not in self.peers and beat.node not in self._node.map.nodes:
             return
         peer = self.peers.setdefault(beat.node, Peer())
         peer.weights, peer.heard_ns, peer.probed_ns = beat.queue_weights, self._node.now_ns, 0
-        peer.wants_relays = beat.wants_relays
+        peer.attracts_requests = bool(beat.queue_weights) or beat.has_direct_requests
+        if has_groups:
+            peer.groups = [report.id for report in beat.groups if report.status == "active"]
 
     def _on_probed(self, id: str, peer: Peer, body: bytes | None) -> None:
         """Handle the reply to a probe. Without responders the node is gone, and so are its subscriptions."""
@@ -60,7 +65,7 @@ class PeerProber:
             if peer.followed_in:
                 self._effects.append(suspicion_of(self._node, id, peer.followed_in, "no responders"))
         elif (beat := decode_heartbeat(body)).node == id:
-            self.on_heartbeat(beat)
+            self.on_heartbeat(beat, has_groups=False)
 
     def check(self) -> None:
         """Probe the watched nodes that are silent, and suspect a primary that has not replied. Call it regularly."""
@@ -72,7 +77,7 @@ class PeerProber:
                 if follower.arrived_ns > peer.heard_ns:
                     peer.heard_ns, peer.probed_ns = follower.arrived_ns, 0
         for id, peer in self.peers.items():
-            peer.followed_in = followed.get(id, "") if peer.weights and id not in strays else ""
+            peer.followed_in = followed.get(id, "") if peer.attracts_requests and id not in strays else ""
             silence_ns = node.now_ns - peer.heard_ns
             if silence_ns < SILENCE_NS or not (peer.followed_in or id in strays):
                 continue
@@ -97,7 +102,9 @@ class PeerProber:
         return [
             id
             for id, peer in self.peers.items()
-            if id not in map.nodes or map.nodes[id].state is NodeState.DOWN or (peer.weights and id not in primaries)
+            if id not in map.nodes
+            or map.nodes[id].state is NodeState.DOWN
+            or (id not in primaries and (peer.weights or (peer.attracts_requests and peer.groups)))
         ]
 
     def _is_silent(self, peer: Peer) -> bool:

@@ -33,6 +33,7 @@ from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.backup_sql import measure_backup_sql
 from tests.bench.bulk import measure_bulk
+from tests.bench.capacity import CLIENTS, measure_capacity
 from tests.bench.compression import measure_compression
 from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
@@ -61,7 +62,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "clients": (measure_clients, _PUT_GET),
     "shards": (comparisons.measure_shards, _PUT_GET),
     "idle": (comparisons.measure_idle, _PUT),
-    "doubled": (comparisons.measure_doubled, _PUT_GET),
+    "capacity": (measure_capacity, _PUT_GET),
     "transactions": (comparisons.measure_transactions, _PUT),
     "hot-key": (measure_hot_key, _PUT),
     "watchers": (measure_watchers, _PUT),
@@ -100,7 +101,8 @@ async def experiment(
     rounds: Annotated[int, typer.Option(min=1, max=100, help="rounds per comparison")] = 5,
     shards: Annotated[list[int], typer.Option(min=1, max=5000, help="for shards and idle; repeatable")] = [],  # noqa: B006
     keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
-    groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards")] = 0,
+    groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards and capacity")] = 0,
+    client: Annotated[list[str], typer.Option(help="for capacity: plain, go or python; repeatable")] = [],  # noqa: B006
     watchers: Annotated[int, typer.Option(min=1, max=5000, help="for watchers")] = 300,
     per_s: Annotated[int, typer.Option(min=0, help="for release: requests a second, in place of --callers")] = 0,
     small_keys: Annotated[int, typer.Option(min=10, help="for size")] = 100_000,
@@ -119,7 +121,8 @@ async def experiment(
       keyspace, and split from the single shard of a range keyspace.
     - idle (Linux): --shards idle shards against one. It shows the time to create them, the CPU usage of the busiest
       node, and the time from kill -9 of the primary until every shard has accepted a write.
-    - doubled: twice the nodes in two groups, and one group.
+    - capacity (Linux, Go): the CPU time per request of the busiest node and of all nodes, in --groups groups (default:
+      four) and in one. Each group has three nodes and --callers. With a core per node, the first limits the capacity.
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
     - hot-key: processes and tasks add to one key by `update` or `run`. It counts their attempts and failures.
     - watchers (Linux): puts with and without --watchers watchers.
@@ -154,6 +157,7 @@ async def experiment(
 
     - `python -m tests.bench overload --rounds 3 --keys 10000`
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
+    - `python -m tests.bench capacity --keys 10000 --seconds 10 --rounds 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
     - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
@@ -175,9 +179,11 @@ async def experiment(
         raise UsageError("idle needs --shards once, and --nodes 3 or more, because it kills a node")
     if name in ("overload", "clients") and distribution is not Distribution.UNIFORM:
         raise UsageError(f"{name} picks keys uniformly: omit --distribution")
+    if not {*client} <= {*CLIENTS} or (name == "capacity" and groups == 1):
+        raise UsageError(f"capacity needs --groups 2 or more, and the clients are {', '.join(CLIENTS)}")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
-    if name in ("idle", "watchers", "sessions", "size", "release", "scrub") and not cpu.is_available():
+    if name in ("idle", "watchers", "sessions", "size", "release", "scrub", "capacity") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
     if name == "compression" and not shutil.which("ss"):
         raise CommandFailed("UNSUPPORTED", "compression needs Linux and its program ss: apt-get install iproute2")
@@ -189,7 +195,7 @@ async def experiment(
     )
     knobs = {"cache_bytes": cache_mb << 20, "memory_mb": memory_mb}
     knobs = {name: value for name, value in knobs.items() if value}
-    plan = replace(plan, small_keys=small_keys, per_s=per_s, knobs=knobs)
+    plan = replace(plan, small_keys=small_keys, per_s=per_s, knobs=knobs, clients=client)
     with set_up(call, data, nodes) as setup:
         rows = await measure(plan, setup)
     call.out.document({"plan": plan, "rows": rows})

@@ -106,24 +106,6 @@ async def _compare_layouts(many: Round, one: Round, plan: Experiment) -> dict[st
     return {"callers": plan.callers, "unit": RATE, **compare(rounds, MANY, ONE)}
 
 
-async def measure_doubled(plan: Experiment, setup: Setup) -> Rows:
-    """Compare twice the nodes in two groups with `setup.nodes` in one group."""
-    data, rows = plan.data(), []
-    setup.note(f"measuring {2 * setup.nodes} nodes in two groups against {setup.nodes} in one")
-    async with (
-        private_cluster(setup.folder / MANY, 2 * setup.nodes) as (_, large),
-        private_cluster(setup.folder / ONE, setup.nodes) as (_, small),
-    ):
-        for db, groups in ((large, 2), (small, 1)):
-            picked = await _distribute(db, await _create_groups(db, groups, data), data)
-        used = {node for group in (await large.map()).groups for node in group.members}
-        for workload in plan.workloads:
-            many, one = (_key_round(db, workload, picked, data.value, plan) for db in (large, small))
-            head = {"count": len(used), "of": "nodes in two groups", "name": str(workload)}
-            rows.append(head | await _compare_layouts(many, one, plan))
-    return rows
-
-
 # ---- idle shards ----
 
 _IDLE_FIGURES = ("created, s", "idle CPU of a node, % of a core", "writable after kill -9, s")

@@ -40,6 +40,7 @@ class Experiment(BenchPlan):
     per_s: int = 0
     """A fixed rate of requests, in place of the callers."""
     knobs: Mapping[str, float] | None = None
+    clients: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,9 +97,9 @@ class Heartbeat:
     oversized_bytes: Count = 0
     """The size of a recent request that exceeded `max_payload`, or 0."""
     queue_weights: dict[Text, Count] = field(default_factory=dict)
-    """The node's further subscriptions in the queue group, by subject without the root: `put`, `get.>`."""
-    wants_relays: bool = False
-    """Whether the node leads all groups and is so busy that its followers should pass plain requests on unread."""
+    """The node's further subscriptions in the queue group, by subject without the root: `put`, `get.orders`."""
+    has_direct_requests: bool = False
+    """Whether the node gets plain requests that no other node would repeat: on a shard's subject, or relayed."""
     is_short_of_subscriptions: bool = False
     """Whether NATS has recently refused such a subscription."""
     strains: list[str] = field(default_factory=list)  # the wire name of `resource_problems`

@@ -11,7 +11,6 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.subjects import Subjects, in_keyspace, is_id, keyspace_inbox
@@ -125,12 +124,7 @@ def shared(options: ConnectOptions) -> Shared:
 
 
 def _requests(subjects: Subjects, verbs: Iterable[str]) -> list[str]:
-    return [
-        *subjects.verb_patterns("*", verbs),
-        *subjects.request_patterns("*"),
-        subjects.shard_request("*"),
-        subjects.shard_read("*"),
-    ]
+    return [*subjects.verb_patterns("*", verbs), *subjects.request_patterns("*"), subjects.shard_verb("*", ">")]
 
 
 def rights_of(options: ConnectOptions) -> dict[str, Rights]:
@@ -172,7 +166,6 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             keyspace_inbox(options.inbox_prefix, ">"),
             *callers,
             subjects.node_request("*"),
-            *[subjects.verb(verb, "*") + end for verb in KEY_VERBS for end in ("", ".>")],  # relays to a busy primary
             subjects.shard_read("*"),
             subjects.group_replicate("*"),
             subjects.node_inbox("*"),
@@ -228,12 +221,18 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
 def keyspace_rights(options: ConnectOptions, keyspace: str, is_read_only: bool) -> Rights:
     """Return the subjects of a user who may use only one keyspace.
 
-    The only wildcards are below `node`. `bkv.*.split` would also match `bkv.admin.split`, and `bkv.*.s1.read` the
-    subject of a shard.
+    The only wildcards are below `node` and `shard`. `bkv.*.split` would also match `bkv.admin.split`, and
+    `bkv.*.s1.read` the subject of a shard.
     """
     subjects = Subjects(options.root)
-    every = [*map(subjects.verb, _VERBS), subjects.verb("*", "*"), subjects.node_request("*")]
+    every = [
+        *map(subjects.verb, _VERBS),
+        subjects.verb("*", "*"),
+        subjects.shard_verb("*", "*"),
+        subjects.node_request("*"),
+    ]
     reading = [subjects.verb(v, n) for n in ("", "*") for v in _VERBS if VERBS[v].access == "read"]
+    reading.append(subjects.shard_verb("*", "get"))
     publish = [in_keyspace(subject, keyspace) for subject in (reading if is_read_only else every)]
     publish += [in_keyspace(subject, keyspace, is_read_only=True) for subject in every]
     subscribe = [f"{options.inbox_prefix}.>", subjects.any_change(keyspace)]

@@ -22,6 +22,7 @@ from bus_kv.protocol.messages.base import NodeRequest, checked_group, replies_to
 from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
 from bus_kv.protocol.messages.events import OperationEvent, SuspectEvent
 from bus_kv.protocol.messages.heartbeat import CoordinatorBeat, Heartbeat, ReplicaReport
+from bus_kv.protocol.messages.relay import Envelope
 from bus_kv.protocol.messages.replication import NOTICES, AppendEntries
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.public_map import PublicMap
@@ -330,6 +331,7 @@ _OTHERS = {
     "suspicion": SuspectEvent,
     "operation": OperationEvent,
     "step": t.Step,
+    "envelope": Envelope,
 }
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import CALLS, Received, Responded
+from bus_kv.core.machine import ADDRESSED, Received, Responded
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 DELAY_NS = (50 * MICROSECOND_NS, 400 * MICROSECOND_NS)
-DIRECT = "direct verb"
-"""The channel of a request for `Calls` whose subject names its node."""
 MAX_PAYLOAD_BYTES = 65_536
 SLOW_DELAY_NS = 300 * MILLISECOND_NS
 
@@ -96,15 +94,17 @@ class Bus:
             name = subject.rpartition(".")[2]
             if subscription.channel in ("shard", "read", "replicate"):
                 name = subject.split(".")[-2]
-            channel = "verb" if subscription.channel == "weight" else subscription.channel
-            is_direct = channel == "verb" and name in CALLS and f".verb.{name}" in subject
-            message = Received(DIRECT if is_direct else channel, name, body, reply)
+            name = subject if subscription.channel in ADDRESSED else name  # see `Process.receive`
+            message = Received(subscription.channel, name, body, reply)
             self._deliver(sender.name, subscription.process, subscription.life, message)
         return None
 
     def _choose(self, sender: Process, subject: str) -> list[Subscription]:
         exact = self._subscriptions.get(subject, [])
         by_stem = self._subscriptions.get(f"{subject.rpartition('.')[0]}.*", [])
+        tokens = subject.split(".")
+        stems = [".".join([*tokens[:count], ">"]) for count in range(2, len(tokens))]
+        by_stem = by_stem + [each for stem in stems for each in self._subscriptions.get(stem, ())]
         groups: dict[str, list[Subscription]] = {}
         for subscription in exact + by_stem:
             if self.notices_cuts and self.distance_ns(sender.name, subscription.process.name) is None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left, insort
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import cbor2
 
 from bus_kv.client.session import Session
 from bus_kv.core.disk import Truncation
-from bus_kv.core.machine import Publish
+from bus_kv.core.machine import DIRECT, ENVELOPES, WEIGHT, Publish
 from bus_kv.protocol.amnesia import AMNESIA_FORMAT, ENDS_KEY, NO_END, stored_ends
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
@@ -33,6 +34,7 @@ from coordinator.balance.balancer import next_steps
 from coordinator.context import CoordinatorConfig
 from coordinator.coordinator import CoordinatorMachine, next_map
 from nodes.context import NodeConfig
+from nodes.gateway.arrivals import requests_in
 from nodes.kv.store import Recovered
 from nodes.node import NodeMachine
 from nodes.replication.local_log import Status
@@ -172,13 +174,16 @@ class Cluster:
         _restore(machine, disk)
         process.begin(machine)
         process.tap = lambda message: self._check_reply(process, message)
+        process.requests_in = partial(requests_in, machine)
         process.refuse = machine.requests.refuse_overloaded
         process.after_turn = lambda ready: self.check_turn(process, ready)
         life = process.life
         disk.open(lambda event: process.receive(life, event))
         process.subjects = {
             "verb": (str, QUEUE),
-            "weight": (str, QUEUE),
+            WEIGHT: (str, QUEUE),
+            DIRECT: (partial(self.subjects.shard_verb, verb=">"), QUEUE),
+            ENVELOPES: (self.subjects.node_relay, ""),
             "shard": (self.subjects.shard_request, ""),
             "read": (self.subjects.shard_read, QUEUE),
             "requests": (str, ""),

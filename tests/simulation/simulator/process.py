@@ -26,16 +26,15 @@ from bus_kv.core.disk import (
     Trim,
 )
 from bus_kv.core.machine import (
-    CALLS,
-    PLAIN,
+    ADDRESSED,
     Calls,
     Halt,
     Inbox,
+    Messages,
     Note,
     Publish,
     Ready,
     Received,
-    Relay,
     Replies,
     Responded,
     SendRequest,
@@ -49,11 +48,10 @@ from bus_kv.core.machine import (
 )
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.amnesia import ENDS_KEY
-from tests.simulation.simulator.bus import DIRECT
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, SECOND_NS, Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from bus_kv.core.machine import Event, Machine
     from bus_kv.knobs import Knobs
@@ -93,8 +91,7 @@ class Process:
         self.machine: Machine
         self._knobs = knobs
         self.inbox: Inbox
-        self._unread: dict[tuple[str, str, str], tuple[int, Calls]] = {}
-        """The plain requests that have arrived since the last turn. They form columns, like one read of a socket."""
+        self.requests_in: Callable[[Messages], list[Received | Calls]]
         self.subjects: dict[str, Any] = {}
         """Channel -> (name -> subject, queue group)."""
         self.refuse: Callable[[Received | Calls], Publish | Replies | None] = lambda _: None
@@ -135,7 +132,7 @@ class Process:
         knobs = self._knobs
         self.inbox = Inbox(knobs.inbox_messages_max, knobs.inbox_wait_ms * MILLISECOND_NS)
         self._turn_due, self._wake_ns, self._deadline_ns = False, None, NEVER_NS
-        self.paused_until_ns, self._unread = 0, {}
+        self.paused_until_ns = 0
         self.world.note(self.name, f"starts life {self.life}")
         self.schedule()
 
@@ -166,16 +163,16 @@ class Process:
             return
         # A message for a paused process waits in its socket and is read after the pause.
         read_ns = self._clock_at(max(self.world.now_ns, self.paused_until_ns))
-        if isinstance(event, Received) and event.channel in (PLAIN, DIRECT) and event.name in CALLS:
-            empty = Calls(event.name, event.scope, [], [], is_direct=event.channel == DIRECT)
-            _, calls = self._unread.setdefault((event.channel, event.name, event.scope), (read_ns, empty))
-            calls.replies.append(event.reply.encode())
-            calls.bodies.append(event.body)
-            self.schedule()
-        elif self.inbox.add(event, read_ns):
-            self.schedule()
-        elif isinstance(event, Received):
-            self._refuse(event)
+        events: Sequence[Event] = [event]
+        if isinstance(event, Received) and event.channel in ADDRESSED:  # its name is the subject
+            events = self.requests_in(Messages(event.name.encode(), [event.reply.encode()], [event.body], {}))
+        for each in events:
+            if isinstance(each, Calls):
+                if refused := self.inbox.add_calls(each, read_ns):
+                    self._refuse(refused)
+            elif not self.inbox.add(each, read_ns) and isinstance(each, Received):
+                self._refuse(each)
+        self.schedule()
 
     def _refuse(self, request: Received | Calls) -> None:
         refusal = self.refuse(request)
@@ -197,10 +194,6 @@ class Process:
         if self.world.now_ns < self.paused_until_ns:
             return self.world.at(self.paused_until_ns, lambda: self._turn(life))
         self._turn_due = False
-        unread, self._unread = self._unread, {}
-        for read_ns, calls in unread.values():
-            if refused := self.inbox.add_calls(calls, read_ns):
-                self._refuse(refused)
         for request in self.inbox.take_abandoned(self.now_ns):
             self._refuse(request)
         ready = turn(self.machine, self.inbox, self.now_ns, self._deadline_ns)
@@ -266,9 +259,6 @@ class Process:
             case Replies(subjects, bodies):
                 for address, body in filter(itemgetter(0), zip(subjects, bodies, strict=True)):
                     self._perform(Publish(address.decode(), body))
-            case Relay(subject, replies, bodies):
-                for address, body in zip(replies, bodies, strict=True):
-                    self.bus.publish(self, subject, body, address.decode(), reports_no_responders=False)
             case SendRequest(correlation, subject, body):
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)

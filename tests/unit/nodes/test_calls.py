@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec import structs
 
-from bus_kv.core.machine import CALLS, Calls, Publish, Relay, Replies, Responded, SendRequest
+from bus_kv.core.machine import CALLS, Calls, Publish, Replies, Responded, SendRequest
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
@@ -23,7 +22,6 @@ from bus_kv.protocol.verbs import decode_request, parse_request
 from bus_kv.routing.router import GATHER_NS_MAX
 from bus_kv.subjects import is_id
 from nodes.gateway.calls import decode_calls, encode_results
-from nodes.status.prober import Peer
 from tests.support.gateway import Gateway
 
 SIZES = Sizes(1 << 16)
@@ -243,29 +241,6 @@ def test_a_write_that_waits_for_the_disk_delays_no_other_caller() -> None:
     assert [(caller.keys(i), caller.batches[i][2]) for i in range(3)] == [("abc", True), ("ac", False), ("b", False)]
     assert caller.batches[2][1].request_id(0) == caller.batches[0][1].request_id(1)
     assert caller.put("d") == 4
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_relayed"),
-    [
-        ({}, True),
-        ({"scope": "orders.read"}, True),
-        ({"scope": "orders.*"}, False),
-        ({"is_direct": True}, False),
-        ({"headers": {0: {"traceparent": "x"}}}, False),
-        ({"replies": [b"_R_.other.account"]}, False),
-        ({"replies": [b"x" * 4000]}, False),
-        ({"bodies": [b" " * 100_000]}, False),
-    ],
-)
-def test_only_requests_that_nats_passes_on_unchanged_are_relayed(changes: dict[str, Any], is_relayed: bool) -> None:
-    node = Caller().node
-    node.weights._leader, node.weights.prober.peers["n1"] = "n1", Peer(wants_relays=True, followed_in="g1")
-    calls = structs.replace(Calls("get", "", [b"inbox"], [b'{"key":"a"}']), **changes)
-    node.step(calls, 0)
-    relays = [effect for effect in node.take_ready(0).effects if isinstance(effect, Relay)]
-    subject = f"bkv.node.n1.verb.get.{calls.scope}".rstrip(".")
-    assert relays == [Relay(subject, calls.replies, calls.bodies)] * is_relayed
 
 
 def test_requests_beyond_the_limit_are_refused() -> None:

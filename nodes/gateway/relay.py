@@ -1,0 +1,270 @@
+"""Passes plain requests on to the primaries of their keys, which answer the callers (DESIGN.md, "Relays").
+
+A node reads only the key of such a request. It sends the bodies and the reply subjects in one envelope per primary. A
+relayed request shares the fate of those that NATS gives to the primary. So a node relays only while the primary is
+known to answer. Otherwise its gateway forwards the request, and repeats it through a failover.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress, repeat, takewhile
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec import MsgspecError, Struct, convert, json
+
+from bus_kv.core.effects import Effects
+from bus_kv.core.machine import CALLS, Calls, Publish, Received, Responded, SendRequest
+from bus_kv.errors import BusKVError, MalformedRequest
+from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS
+from bus_kv.protocol.codec import context_in, decode_body, decode_cbor, encode_cbor, shaped, unshaped
+from bus_kv.protocol.messages.relay import RELAY_FORMAT, Envelope
+from bus_kv.protocol.ranges import position_of
+from bus_kv.protocol.shard_map import GroupState, ShardMap
+from bus_kv.subjects import Subjects
+from nodes.context import Context, TimedComponent
+from nodes.gateway.gateway import Gateway
+from nodes.replica import Replicas
+from nodes.status.heartbeats import Beats
+
+CONFIRM_NS = 100 * MILLISECOND_NS
+"""Interval at which a node asks the primaries to confirm its envelopes."""
+TRUST_NS = 250 * MILLISECOND_NS
+"""A node relays for this long after a primary's last reply. A frozen primary takes the requests of this time along."""
+UNCONFIRMED_BYTES_MAX = 1 << 20
+"""Bound of the envelopes for one primary that wait in NATS, which disconnects a slow consumer."""
+BODY_BYTES = 5
+"""Upper bound of the framing of one body in an envelope."""
+ENVELOPE_BYTES = 256
+"""Upper bound of the rest of an envelope, without its reply subjects."""
+SCOPE_CHARS_MAX = 70
+
+
+class _Head(Struct, gc=False):
+    """The fields of a body that decide where it goes."""
+
+    key: str
+    keyspace: str = ""
+    consistency: str = ""
+
+
+class _BinaryHead(Struct, gc=False):
+    key: bytes = b""
+    keyspace: str = ""
+    consistency: str = ""
+
+
+_decode_head = json.Decoder(_Head).decode
+_key, _keyspace, _level = map(attrgetter, _Head.__struct_fields__)
+
+
+class _Primaries(NamedTuple):
+    """The ranges of a keyspace. `nodes[i]` leads the positions before `ends[i]`; "" if no node serves them now."""
+
+    policy: str
+    ends: list[bytes]
+    nodes: list[str]
+
+    @classmethod
+    def of(cls, keyspace: str, map: ShardMap) -> _Primaries:
+        ends, nodes = list[bytes](), [""]
+        for each in map.group_ranges(keyspace):
+            group = map.groups[each.group]
+            ends.append(each.start)
+            nodes.append(group.primary if each.is_ok and group.state is GroupState.ACTIVE else "")
+            if each.end is not None:
+                ends.append(each.end)
+                nodes.append("")
+        return cls(map.keyspaces[keyspace].policy, ends, nodes)
+
+    def find(self, keys: Sequence[bytes]) -> list[str]:
+        if self.ends == [b""]:
+            return [self.nodes[1]] * len(keys)
+        positions = map(position_of, repeat(self.policy), keys)
+        return [*map(self.nodes.__getitem__, map(partial(bisect_right, self.ends), positions))]
+
+
+_NOWHERE = _Primaries("range", [], [""])
+
+
+@dataclass(slots=True)
+class _Unconfirmed:
+    """The envelopes for one primary that NATS may still return as undelivered."""
+
+    envelopes: dict[int, tuple[Calls, int]] = field(default_factory=dict)
+    """Correlation -> the requests and their bytes, oldest first."""
+    bytes: int = 0
+
+
+class Relay(TimedComponent):
+    """Decides for each plain request whether this node answers it. No request is both relayed and executed here."""
+
+    def __init__(self, node: Context, effects: Effects, replicas: Replicas, gateway: Gateway, beats: Beats) -> None:
+        super().__init__(node)
+        self._effects, self._replicas, self._gateway, self._beats = effects, replicas, gateway, beats
+        self._map = node.map
+        self._primaries: dict[str, _Primaries] = {}
+        """By keyspace, for `_map`."""
+        self._unconfirmed: defaultdict[str, _Unconfirmed] = defaultdict(_Unconfirmed)
+        self._asked: dict[int, str] = {}
+        """Correlation -> node, for the envelopes and the requests for a confirmation."""
+
+    def accept(self, calls: Calls) -> int:
+        """Relay the requests for other primaries, and give the rest to the gateway. Return how many this node leads."""
+        node, own = self._node, self._node.config.id
+        keys, keyspaces, levels = _read_heads(calls)
+        primaries = self._primaries_of(keys, keyspaces)
+        led = primaries.count(own)
+        # A relayed refresh would arrive behind bulk writes (C15). Between regions, a get at ONE would leave its region.
+        is_allowed = node.map.format >= RELAY_FORMAT and calls.verb != "refresh" and not node.map.round_trip_ms
+        if led == len(keys) or not is_allowed or len(calls.scope) > SCOPE_CHARS_MAX:
+            self._gateway.accept(calls, node.now_ns)
+            return led
+
+        for i in self._served_here(calls, keys, keyspaces, levels):
+            primaries[i] = own
+        positions: defaultdict[str, list[int]] = defaultdict(list)
+        for i, primary in enumerate(primaries):
+            positions[primary].append(i)
+        kept: list[int] = []
+        for primary, chosen in positions.items():
+            if primary in ("", own) or not self._is_trusted(primary):
+                kept += chosen
+            else:
+                self._send(primary, calls.select(chosen))
+        if kept:
+            self._gateway.accept(calls.select(sorted(kept)), node.now_ns)
+        return led
+
+    def _primaries_of(self, keys: list[bytes], keyspaces: list[str]) -> list[str]:
+        if keyspaces.count(keyspaces[0]) == len(keyspaces):
+            return self._ranges(keyspaces[0]).find(keys)
+        return [self._ranges(keyspace).find([key])[0] for keyspace, key in zip(keyspaces, keys, strict=True)]
+
+    def _ranges(self, keyspace: str) -> _Primaries:
+        if self._map is not self._node.map:
+            self._map, self._primaries = self._node.map, {}
+        if keyspace not in self._primaries and keyspace in self._map.keyspaces:
+            self._primaries[keyspace] = _Primaries.of(keyspace, self._map)
+        return self._primaries.get(keyspace, _NOWHERE)
+
+    def _served_here(self, calls: Calls, keys: list[bytes], keyspaces: list[str], levels: list[str]) -> list[int]:
+        """Return the positions of traced requests, of bulk writes, and of gets at ONE that a local replica serves."""
+        found = [i for i, headers in calls.headers.items() if context_in(headers)]
+        if max(map(len, calls.bodies)) > BULK_BYTES:  # the gateway's window bounds them (C15)
+            found += [i for i, body in enumerate(calls.bodies) if len(body) > BULK_BYTES]
+        if calls.verb == "get":
+            known = self._map.keyspaces
+            defaults = {name: known[name].consistency for name in dict.fromkeys(keyspaces) if name in known}
+            if "one" in levels or "one" in defaults.values():
+                at_one = [(level or defaults.get(name)) == "one" for level, name in zip(levels, keyspaces, strict=True)]
+                for i in compress(range(len(keys)), at_one):
+                    range_ = self._map.group_range_of(keyspaces[i], keys[i])
+                    if range_ and (replica := self._replicas.get(range_.group)) and replica.serves_at_one:
+                        found.append(i)
+        return found
+
+    def _is_trusted(self, primary: str) -> bool:
+        """The reply to a forwarded batch counts too. So forwarding finds out when a node may relay again."""
+        is_recent = self._node.now_ns < self._gateway.peers[primary].replied_ns + TRUST_NS
+        may_reply = primary in self._beats and not self._beats[primary].forbidden
+        return is_recent and may_reply and self._unconfirmed[primary].bytes < UNCONFIRMED_BYTES_MAX
+
+    def _send(self, primary: str, calls: Calls) -> None:
+        node, count, replies = self._node, len(calls.bodies), b" ".join(calls.replies)
+        size = sum(map(len, calls.bodies)) + count * BODY_BYTES + len(replies) + ENVELOPE_BYTES
+        # Only the NATS server that got a request from another cluster can route its reply.
+        if size <= node.sizes.message and node.config.subjects.are_inboxes(replies) and b"_GR_." not in replies:
+            body = encode_cbor(unshaped(Envelope(calls.verb, calls.scope, replies, calls.bodies)))
+            unconfirmed = self._unconfirmed[primary]
+            unconfirmed.envelopes[self._ask(primary, body)] = calls, size
+            unconfirmed.bytes += size
+            self.timers.start_once("confirm", node.now_ns + CONFIRM_NS, self._ask_to_confirm)
+        elif count > 1:
+            self._send(primary, calls.cut(0, count // 2))
+            self._send(primary, calls.cut(count // 2, count))
+        else:
+            self._gateway.accept(calls, node.now_ns)
+
+    def _ask(self, primary: str, body: bytes) -> int:
+        correlation = self._effects.next_correlation()
+        self._asked[correlation] = primary
+        self._effects.append(SendRequest(correlation, self._node.config.subjects.node_relay(primary), body))
+        return correlation
+
+    # ---- confirmations ----
+
+    def _ask_to_confirm(self) -> None:
+        """Send an empty envelope to each primary that has got others. Forget one that has long been silent."""
+        node = self._node
+        for primary in [primary for primary, unconfirmed in self._unconfirmed.items() if unconfirmed.envelopes]:
+            if node.now_ns < self._gateway.peers[primary].replied_ns + node.answer_within_ns:
+                self._ask(primary, b"")
+                self.timers.start_once("confirm", node.now_ns + CONFIRM_NS, self._ask_to_confirm)
+            else:
+                self._forget(primary, self._ask(primary, b""))
+
+    def on_message(self, message: Received) -> None:
+        """Confirm the envelopes that have arrived before an empty one."""
+        if message.body:
+            self._effects.drop("envelope", MalformedRequest("it is not an envelope of plain requests"))
+        elif message.reply:
+            self._effects.append(Publish(message.reply, b""))
+
+    def on_responded(self, event: Responded) -> bool:
+        """Handle a confirmation, or an envelope that nobody has got. Return False if the reply is to neither."""
+        if (primary := self._asked.pop(event.correlation, None)) is None:
+            return False
+        peer, unconfirmed = self._gateway.peers[primary], self._unconfirmed[primary]
+        if event.body == b"":
+            peer.replied_ns = self._node.now_ns
+            self._forget(primary, event.correlation)
+            return True
+        peer.replied_ns = 0
+        if event.correlation in unconfirmed.envelopes:
+            calls, size = unconfirmed.envelopes.pop(event.correlation)
+            unconfirmed.bytes -= size
+            if event.body is None:  # "no responders": the primary has crashed, or is shutting down
+                self._gateway.accept(calls, self._node.now_ns)
+        return True
+
+    def _forget(self, primary: str, last: int) -> None:
+        unconfirmed = self._unconfirmed[primary]
+        for correlation in [*takewhile(last.__ge__, self._asked)]:
+            if self._asked[correlation] == primary:
+                del self._asked[correlation]
+                unconfirmed.bytes -= unconfirmed.envelopes.pop(correlation, (None, 0))[1]
+
+
+def open_envelope(body: bytes, subjects: Subjects) -> Calls:
+    """Return the requests in an envelope. They are never relayed again. Raises MalformedRequest."""
+    envelope = shaped(decode_cbor(body), Envelope)
+    replies = envelope.replies.split(b" ")
+    if envelope.verb not in CALLS or len(replies) != len(envelope.bodies) or not subjects.are_inboxes(envelope.replies):
+        raise MalformedRequest("an envelope needs a verb with one key, and an inbox for each body")
+    return Calls(envelope.verb, envelope.scope, replies, envelope.bodies, {}, is_direct=True)
+
+
+def _read_heads(calls: Calls) -> tuple[list[bytes], list[str], list[str]]:
+    """Return the key, the keyspace and the level of each request. Whoever answers an invalid one explains it."""
+    heads: Sequence[_Head | _BinaryHead]
+    try:
+        heads = [*map(_decode_head, calls.bodies)]
+        keys = [*map(str.encode, map(_key, heads))]
+    except (MsgspecError, UnicodeError, RecursionError):
+        heads = [*map(_binary_head, calls.bodies)]
+        keys = [*map(_key, heads)]
+    default = calls.scope.partition(".")[0] or calls.keyspace
+    return keys, [name or default for name in map(_keyspace, heads)], [*map(_level, heads)]
+
+
+def _binary_head(body: bytes) -> _BinaryHead:
+    try:
+        return convert(decode_body(body)[1], _BinaryHead, builtin_types=(bytes,))
+    except (BusKVError, MsgspecError):
+        return _BinaryHead()
