@@ -10,14 +10,15 @@ import asyncio
 import json
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import product
 from typing import TYPE_CHECKING
 
 from bus_kv.local.cluster import ClusterError
 from bus_kv.tools.bench.cpu import cpu_s
-from bus_kv.tools.bench.measure import Timing
-from bus_kv.tools.bench.workloads import Workload, load, run
-from tests.bench.rounds import Spread, private_cluster, until_idle
+from bus_kv.tools.bench.measure import Timing, run_callers
+from bus_kv.tools.bench.workloads import Workload
+from tests.bench.rounds import Spread, load_into, private_cluster, until_idle
 from tests.bench.stores import FLUSH_DUE_S, build_generator, output_of
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from tests.bench.rounds import Experiment
 
 CLIENTS = ("plain", "go", "python")
-GROUP_NODES, SHARDS = 3, 12
+GROUP_NODES, KEYSPACE, SHARDS = 3, "spread", 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +49,8 @@ async def measure_capacity(plan: Experiment, setup: Setup) -> Rows:
         clusters = {}
         for groups in sizes:
             setup.note(f"starting {GROUP_NODES * groups} nodes")
-            cluster = private_cluster(setup.folder / f"groups{groups}", GROUP_NODES * groups, {"groups": groups})
-            clusters[groups] = await stack.enter_async_context(cluster)
+            started = private_cluster(setup.folder / f"groups{groups}", GROUP_NODES * groups, {"groups": groups})
+            clusters[groups] = await stack.enter_async_context(started)
             await _prepare(*clusters[groups], plan, generator)
         rows = []
         for client, workload in product(plan.clients or CLIENTS, plan.workloads):
@@ -76,13 +77,12 @@ async def measure_capacity(plan: Experiment, setup: Setup) -> Rows:
 
 
 async def _prepare(cluster: LocalCluster, db: Client, plan: Experiment, generator: Path) -> None:
-    """Replace the keyspace `default` by one that is spread over all groups, and write the keys of all clients."""
-    await db.delete_keyspace("default", force=True)
-    await db.create_keyspace("default", policy="hash", shards=SHARDS)
+    """Create a keyspace that is spread over all groups, and write the keys of all clients."""
+    await db.create_keyspace(KEYSPACE, policy="hash", shards=SHARDS)
     members = [node for group in (await db.map()).groups for node in group.members]
     if sorted(members) != sorted(cluster.node_ids):
         raise ClusterError(f"the groups do not have nodes of their own: {', '.join(members)}")
-    await load(db, plan.data())
+    await load_into(db, KEYSPACE, plan.data().keys, plan.data().value)
     await _generate(cluster, plan, generator, client="plain", verb="fill", callers=plan.callers)
     await asyncio.sleep(FLUSH_DUE_S)
     await until_idle(cluster)
@@ -95,7 +95,10 @@ async def _measure(
     pids, callers = [cluster.pids[id] for id in cluster.node_ids], plan.callers * len(cluster.node_ids) // GROUP_NODES
     timing, before_s = Timing(0.0, plan.timing.warmup_s + plan.timing.seconds), [*map(cpu_s, pids)]
     if client == "python":
-        succeeded, failed = (await run(db, workload, plan.data(), callers, timing)).operations, 0
+        data = plan.data()
+        call = partial(db.put, value=data.value) if workload is Workload.PUT else db.get
+        result = await run_callers(partial(call, keyspace=KEYSPACE), data.picked, callers=callers, timing=timing)
+        succeeded, failed = result.operations, 0
     else:
         succeeded, failed = await _generate(
             cluster, plan, generator, client=client, verb=workload, callers=callers, **asdict(timing)
@@ -109,7 +112,8 @@ async def _measure(
 
 async def _generate(cluster: LocalCluster, plan: Experiment, generator: Path, **job: object) -> tuple[int, int]:
     """Run the load generator. Return how many calls have succeeded, and how many have failed."""
-    job |= {"address": cluster.connection.servers[0], "keys": plan.keys, "value_bytes": plan.value_bytes}
+    job |= {"address": cluster.connection.servers[0], "keyspace": KEYSPACE}
+    job |= {"keys": plan.keys, "value_bytes": plan.value_bytes}
     result = json.loads(await output_of("the load", generator, json.dumps(job)))
     if job["verb"] != "fill" and not result["succeeded"]:
         raise ClusterError(f"no call has succeeded: {result['failed']}")

@@ -28,6 +28,7 @@ const (
 
 type job struct {
 	Client, Address string
+	Keyspace        string // of bus_kv; a plain request names it in its body
 	Verb            string // "put", "get", or "fill", which writes every key once
 	Callers, Keys   int
 	ValueBytes      int     `json:"value_bytes"`

@@ -29,11 +29,11 @@ func plain(j job) client {
 	nc := must(nats.Connect(j.Address))
 	return client{
 		put: func(ctx context.Context, _ int, r record) error {
-			_, err := request(ctx, nc, "bkv.put", r.body("put"))
+			_, err := request(ctx, nc, "bkv.put", r.body("put", j.Keyspace))
 			return err
 		},
 		get: func(ctx context.Context, key string) (string, error) {
-			return request(ctx, nc, "bkv.get", record{key: key}.body("get"))
+			return request(ctx, nc, "bkv.get", record{key: key}.body("get", j.Keyspace))
 		},
 	}
 }
@@ -55,11 +55,15 @@ func careful(j job) client {
 	}}
 }
 
-func (r record) body(verb string) []byte {
-	if verb == "get" {
-		return []byte(`{"key":"` + r.key + `"}`)
+func (r record) body(verb, keyspace string) []byte {
+	end := `"}`
+	if keyspace != "" {
+		end = `","keyspace":"` + keyspace + end
 	}
-	return []byte(`{"key":"` + r.key + `","value":"` + r.value + `"}`)
+	if verb == "get" {
+		return []byte(`{"key":"` + r.key + end)
+	}
+	return []byte(`{"key":"` + r.key + `","value":"` + r.value + end)
 }
 
 // request decodes the whole reply, as the clients of the other stores do. It returns the value.
@@ -88,6 +92,7 @@ func decode(data []byte) (string, error) {
 }
 
 func goClient(j job, config buskv.Config) client {
+	config.Keyspace = j.Keyspace
 	kv := must(buskv.Connect(context.Background(), must(nats.Connect(j.Address)), config))
 	return client{
 		put: func(ctx context.Context, _ int, r record) error {
@@ -174,7 +179,7 @@ func openLoop(j job, records []record, r *result) {
 		lastEvent = time.Now()
 		sentAt[i] = lastEvent.Sub(start)
 		lock.Unlock()
-		body := records[rand.IntN(len(records))].body(j.Verb)
+		body := records[rand.IntN(len(records))].body(j.Verb, j.Keyspace)
 		check(nc.PublishRequest("bkv."+j.Verb, inbox+strconv.Itoa(i), body))
 	}
 	check(nc.FlushTimeout(fillTimeout))
