@@ -39,6 +39,11 @@ def position_of(policy: str, key: bytes) -> bytes:
     return key if policy == "range" else blake2b(key, digest_size=HASH_BYTES).digest() + key
 
 
+def positions_of(policy: str, keys: Sequence[bytes]) -> Sequence[bytes]:
+    """Return `position_of` each key."""
+    return keys if policy == "range" else [blake2b(key, digest_size=HASH_BYTES).digest() + key for key in keys]
+
+
 def key_in(token: bytes) -> bytes:
     """Return the user's key, without prefix and hash."""
     return token[PREFIX_BYTES + HASH_BYTES * (token[PREFIX_BYTES - 1] & 1) :]

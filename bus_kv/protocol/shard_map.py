@@ -28,7 +28,7 @@ from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, 
 from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
 from bus_kv.protocol.integrity import Repair, Scrub
 from bus_kv.protocol.public_map import PublicGroup, PublicMap, PublicNode, PublicShard, PublicStaging
-from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
+from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, positions_of, prefix_of, token_range
 from bus_kv.protocol.settings import Factor, KeyspaceSettings, LevelName, Policy, PublicKeyspace, Settings
 
 T = TypeVar("T")
@@ -414,9 +414,8 @@ class ShardMap:
         starts, shards = self._index.ordered.get(keyspace, ([], []))
         if len(shards) < 2:
             return [shards[0].id if shards else ""] * len(keys)
-        if self.keyspaces[keyspace].policy == "hash":
-            keys = [position_of("hash", key) for key in keys]
-        return [shards[bisect_right(starts, key) - 1].id for key in keys]
+        positions = positions_of(self.keyspaces[keyspace].policy, keys)
+        return [shards[bisect_right(starts, position) - 1].id for position in positions]
 
     def group_ranges(self, keyspace: str) -> list[GroupRange]:
         """Return the keyspace's group ranges in range order."""
@@ -426,6 +425,17 @@ class ShardMap:
         known = self.keyspaces.get(keyspace)
         index = self._index.group_ranges.get(keyspace)
         return _owner(index, position_of(known.policy, key)) if known else None
+
+    def group_ranges_of(self, keyspaces: Sequence[str], keys: Sequence[bytes]) -> list[GroupRange | None]:
+        """Return `group_range_of` each key in the keyspace at the same position. It is fast if all have the same."""
+        keyspace = keyspaces[0]
+        if keyspace not in self._index.without_gaps or keyspaces.count(keyspace) < len(keys):
+            return [*map(self.group_range_of, keyspaces, keys)]
+        starts, ranges = self._index.group_ranges[keyspace]
+        if len(ranges) == 1:
+            return [ranges[0]] * len(keys)
+        positions = positions_of(self.keyspaces[keyspace].policy, keys)
+        return [ranges[bisect_right(starts, position) - 1] for position in positions]
 
     def tokens_of(self, shard: Shard) -> tuple[bytes, bytes]:
         """Return the shard's range as tokens."""

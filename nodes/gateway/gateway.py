@@ -150,13 +150,12 @@ class Gateway(Router[Caller]):
 
     def _routes(self, columns: Columns[Caller], levels: list[str]) -> list[tuple[Route, Columns[Caller]]]:
         """Divide the operations by queue. Operations on one key keep their order."""
-        map, keyspace, count = self._node.map, columns.keyspaces[0], len(levels)
-        ranges: Sequence[GroupRange | None] = map.group_ranges(keyspace)
+        keyspace, count = columns.keyspaces[0], len(levels)
+        ranges = self._node.map.group_ranges_of(columns.keyspaces, columns.keys)
         kind = NAMED_WRITES if columns.clients else WRITES if columns.kinds else READS
         are_alike = columns.keyspaces.count(keyspace) == levels.count(levels[0]) == count and all(columns.clients)
-        if are_alike and len(ranges) == 1 and (only := ranges[0]) and (only.start, only.end) == (b"", None):
-            return [(self._route(keyspace, only, kind, levels[0]), columns)]
-        ranges = [map.group_range_of(*each) for each in zip(columns.keyspaces, columns.keys, strict=True)]
+        if are_alike and (ranges.count(ranges[0]) == count or len({each and each[2:] for each in ranges}) == 1):
+            return [(self._route(keyspace, ranges[0], kind, levels[0]), columns)]
         kinds = [NAMED_WRITES if client else WRITES for client in columns.clients] or [kind] * count
         routes: dict[tuple[str, GroupRange | None, int, str], Route] = {}
         positions: dict[Route, list[int]] = {}

@@ -7,14 +7,11 @@ known to answer. Otherwise its gateway forwards the request, and repeats it thro
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import compress, repeat, takewhile
+from itertools import compress, takewhile
 from operator import attrgetter
-from typing import NamedTuple
 
 from msgspec import MsgspecError, Struct, convert, json
 
@@ -22,10 +19,9 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.machine import CALLS, Calls, Publish, Received, Responded, SendRequest
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS
-from bus_kv.protocol.codec import context_in, decode_body, decode_cbor, encode_cbor, shaped, unshaped
-from bus_kv.protocol.messages.relay import RELAY_FORMAT, Envelope
-from bus_kv.protocol.ranges import position_of
-from bus_kv.protocol.shard_map import GroupState, ShardMap
+from bus_kv.protocol.codec import context_in, decode_body
+from bus_kv.protocol.messages.relay import RELAY_FORMAT, Envelope, decode_envelope, encode_envelope
+from bus_kv.protocol.shard_map import Group, GroupRange, GroupState
 from bus_kv.subjects import Subjects
 from nodes.context import Context, TimedComponent
 from nodes.gateway.gateway import Gateway
@@ -63,35 +59,6 @@ _decode_head = json.Decoder(_Head).decode
 _key, _keyspace, _level = map(attrgetter, _Head.__struct_fields__)
 
 
-class _Primaries(NamedTuple):
-    """The ranges of a keyspace. `nodes[i]` leads the positions before `ends[i]`; "" if no node serves them now."""
-
-    policy: str
-    ends: list[bytes]
-    nodes: list[str]
-
-    @classmethod
-    def of(cls, keyspace: str, map: ShardMap) -> _Primaries:
-        ends, nodes = list[bytes](), [""]
-        for each in map.group_ranges(keyspace):
-            group = map.groups[each.group]
-            ends.append(each.start)
-            nodes.append(group.primary if each.is_ok and group.state is GroupState.ACTIVE else "")
-            if each.end is not None:
-                ends.append(each.end)
-                nodes.append("")
-        return cls(map.keyspaces[keyspace].policy, ends, nodes)
-
-    def find(self, keys: Sequence[bytes]) -> list[str]:
-        if self.ends == [b""]:
-            return [self.nodes[1]] * len(keys)
-        positions = map(position_of, repeat(self.policy), keys)
-        return [*map(self.nodes.__getitem__, map(partial(bisect_right, self.ends), positions))]
-
-
-_NOWHERE = _Primaries("range", [], [""])
-
-
 @dataclass(slots=True)
 class _Unconfirmed:
     """The envelopes for one primary that NATS may still return as undelivered."""
@@ -107,18 +74,16 @@ class Relay(TimedComponent):
     def __init__(self, node: Context, effects: Effects, replicas: Replicas, gateway: Gateway, beats: Beats) -> None:
         super().__init__(node)
         self._effects, self._replicas, self._gateway, self._beats = effects, replicas, gateway, beats
-        self._map = node.map
-        self._primaries: dict[str, _Primaries] = {}
-        """By keyspace, for `_map`."""
         self._unconfirmed: defaultdict[str, _Unconfirmed] = defaultdict(_Unconfirmed)
         self._asked: dict[int, str] = {}
         """Correlation -> node, for the envelopes and the requests for a confirmation."""
 
     def accept(self, calls: Calls) -> int:
         """Relay the requests for other primaries, and give the rest to the gateway. Return how many this node leads."""
-        node, own = self._node, self._node.config.id
+        node, own, groups = self._node, self._node.config.id, self._node.map.groups
         keys, keyspaces, levels = _read_heads(calls)
-        primaries = self._primaries_of(keys, keyspaces)
+        ranges = node.map.group_ranges_of(keyspaces, keys)
+        primaries = [_primary_of(groups[each.group]) if each and each.is_ok else "" for each in ranges]
         led = primaries.count(own)
         # A relayed refresh would arrive behind bulk writes (C15). Between regions, a get at ONE would leave its region.
         is_allowed = node.map.format >= RELAY_FORMAT and calls.verb != "refresh" and not node.map.round_trip_ms
@@ -126,7 +91,7 @@ class Relay(TimedComponent):
             self._gateway.accept(calls, node.now_ns)
             return led
 
-        for i in self._served_here(calls, keys, keyspaces, levels):
+        for i in self._served_here(calls, ranges, keyspaces, levels):
             primaries[i] = own
         positions: defaultdict[str, list[int]] = defaultdict(list)
         for i, primary in enumerate(primaries):
@@ -141,30 +106,19 @@ class Relay(TimedComponent):
             self._gateway.accept(calls.select(sorted(kept)), node.now_ns)
         return led
 
-    def _primaries_of(self, keys: list[bytes], keyspaces: list[str]) -> list[str]:
-        if keyspaces.count(keyspaces[0]) == len(keyspaces):
-            return self._ranges(keyspaces[0]).find(keys)
-        return [self._ranges(keyspace).find([key])[0] for keyspace, key in zip(keyspaces, keys, strict=True)]
-
-    def _ranges(self, keyspace: str) -> _Primaries:
-        if self._map is not self._node.map:
-            self._map, self._primaries = self._node.map, {}
-        if keyspace not in self._primaries and keyspace in self._map.keyspaces:
-            self._primaries[keyspace] = _Primaries.of(keyspace, self._map)
-        return self._primaries.get(keyspace, _NOWHERE)
-
-    def _served_here(self, calls: Calls, keys: list[bytes], keyspaces: list[str], levels: list[str]) -> list[int]:
+    def _served_here(
+        self, calls: Calls, ranges: list[GroupRange | None], keyspaces: list[str], levels: list[str]
+    ) -> list[int]:
         """Return the positions of traced requests, of bulk writes, and of gets at ONE that a local replica serves."""
         found = [i for i, headers in calls.headers.items() if context_in(headers)]
         if max(map(len, calls.bodies)) > BULK_BYTES:  # the gateway's window bounds them (C15)
             found += [i for i, body in enumerate(calls.bodies) if len(body) > BULK_BYTES]
         if calls.verb == "get":
-            known = self._map.keyspaces
+            known = self._node.map.keyspaces
             defaults = {name: known[name].consistency for name in dict.fromkeys(keyspaces) if name in known}
             if "one" in levels or "one" in defaults.values():
                 at_one = [(level or defaults.get(name)) == "one" for level, name in zip(levels, keyspaces, strict=True)]
-                for i in compress(range(len(keys)), at_one):
-                    range_ = self._map.group_range_of(keyspaces[i], keys[i])
+                for i, range_ in compress(enumerate(ranges), at_one):
                     if range_ and (replica := self._replicas.get(range_.group)) and replica.serves_at_one:
                         found.append(i)
         return found
@@ -180,7 +134,7 @@ class Relay(TimedComponent):
         size = sum(map(len, calls.bodies)) + count * BODY_BYTES + len(replies) + ENVELOPE_BYTES
         # Only the NATS server that got a request from another cluster can route its reply.
         if size <= node.sizes.message and node.config.subjects.are_inboxes(replies) and b"_GR_." not in replies:
-            body = encode_cbor(unshaped(Envelope(calls.verb, calls.scope, replies, calls.bodies)))
+            body = encode_envelope(Envelope(calls.verb, calls.scope, replies, calls.bodies))
             unconfirmed = self._unconfirmed[primary]
             unconfirmed.envelopes[self._ask(primary, body)] = calls, size
             unconfirmed.bytes += size
@@ -241,9 +195,13 @@ class Relay(TimedComponent):
                 unconfirmed.bytes -= unconfirmed.envelopes.pop(correlation, (None, 0))[1]
 
 
+def _primary_of(group: Group) -> str:
+    return group.primary if group.state is GroupState.ACTIVE else ""
+
+
 def open_envelope(body: bytes, subjects: Subjects) -> Calls:
     """Return the requests in an envelope. They are never relayed again. Raises MalformedRequest."""
-    envelope = shaped(decode_cbor(body), Envelope)
+    envelope = decode_envelope(body)
     replies = envelope.replies.split(b" ")
     if envelope.verb not in CALLS or len(replies) != len(envelope.bodies) or not subjects.are_inboxes(envelope.replies):
         raise MalformedRequest("an envelope needs a verb with one key, and an inbox for each body")

@@ -68,7 +68,7 @@ from bus_kv.protocol.codec import (
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.operations import KIND_NAMES, require_kinds
 from bus_kv.protocol.quorum import below_min_quorum, default_min_quorum, min_quorum_of, min_quorums
-from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
+from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, positions_of, token_range
 from bus_kv.protocol.replies import (
     BatchResults,
     ColumnarReply,
@@ -562,10 +562,7 @@ def _tokens(batch: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> list[
         if not {*batch.kinds} <= {DECIDE, ABORT, TXN_STEP}:
             raise MalformedRequest("a request to a group must name its keyspace")
         return [NO_KEYSPACE + key for key in batch.keys]
-    prefix = known[keyspace].prefix
-    if known[keyspace].policy == "hash":
-        return [prefix + position_of("hash", key) for key in batch.keys]
-    return [*map(prefix.__add__, batch.keys)]
+    return [*map(known[keyspace].prefix.__add__, positions_of(known[keyspace].policy, batch.keys))]
 
 
 def strip_prefixes(page: GroupReply) -> None:

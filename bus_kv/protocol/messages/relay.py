@@ -1,7 +1,8 @@
 """The message in which a node passes plain requests on to their primary (nodes/gateway/DESIGN.md, "Relays")."""
 
-from msgspec import Struct
+from msgspec import MsgspecError, Struct, msgpack
 
+from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Text
 
 RELAY_FORMAT = 3
@@ -17,3 +18,16 @@ class Envelope(Struct, gc=False):
     replies: bytes
     """The reply subject of each request, joined by spaces. It is empty for a request that wants no reply."""
     bodies: list[bytes]
+
+
+# An envelope often has a single request, and CBOR would cost more than the request itself. So this is MessagePack.
+encode_envelope = msgpack.Encoder().encode
+_decode = msgpack.Decoder(Envelope).decode
+
+
+def decode_envelope(body: bytes) -> Envelope:
+    """Raises MalformedRequest."""
+    try:
+        return _decode(body)
+    except (MsgspecError, UnicodeError, RecursionError) as error:
+        raise MalformedRequest(f"the envelope is invalid: {error}") from None
