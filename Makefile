@@ -126,7 +126,7 @@ clean:  ## remove generated files, but keep cluster data
 
 # ---- setup steps; a stamp file marks each completed step ----
 
-$(JS)/dist/index.js: $(JS)/index.ts $(JS)/lock.ts $(JS)/tsconfig.json $(JS)/node_modules/.package-lock.json
+$(JS)/dist/index.js: $(JS)/index.ts $(JS)/lock.ts $(JS)/route.ts $(JS)/tsconfig.json $(JS)/node_modules/.package-lock.json
 	@npm --prefix $(JS) run --silent prepare
 
 $(JS)/node_modules/.package-lock.json: $(JS)/package-lock.json

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"iter"
 	"maps"
@@ -36,17 +37,19 @@ type KeyValue struct {
 	config    Config
 	name      string
 	window    window
+	router    *router
 	abandoned sync.Map   // key -> *[]Option, the cancel requests that precede its next write
 	mu        sync.Mutex // guards the fields below, unsent messages and additions to abandoned
 	number    uint64
-	newest    map[messageKind]*message // the newest shared message
+	newest    map[messageKind]*message // the newest shared message that is not done
 }
 
 // Connect returns a client that uses nc. It fails unless the keyspace can be read.
 func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
-	config.Keyspace = cmp.Or(config.Keyspace, "default")
+	config.Keyspace, config.Root = cmp.Or(config.Keyspace, "default"), cmp.Or(config.Root, "bkv")
 	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[messageKind]*message{}}
 	kv.window = window{make(chan struct{}, 1), make(chan struct{}, windowBytes/bulkBytes)}
+	kv.router = newRouter(kv)
 	if config.Name != "" {
 		if !regexp.MustCompile(`^[\w.-]{1,31}$`).MatchString(config.Name) {
 			return nil, fail("MALFORMED_REQUEST", "Name must have 1 to 31 letters, digits, _, . and -", false).err()
@@ -58,6 +61,7 @@ func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, erro
 	if r := kv.do(ctx, Op{Verb: "get", Key: "\x00"}); r.Code != "" && r.Code != "NO_SHARD" {
 		return nil, r.err()
 	}
+	kv.router.start(ctx.Done())
 	return kv, nil
 }
 
@@ -372,7 +376,7 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 	return w, nil
 }
 
-// ---- Requests. The rules J1 to J9 are in docs/invariants.md. ----
+// ---- Requests. The rules J1 to J12 are in docs/invariants.md. ----
 
 var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
 var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
@@ -384,18 +388,22 @@ var encoder, _ = cbor.EncOptions{Sort: cbor.SortBytewiseLexical}.EncMode()
 // reply is a reply, one of its items, or a failure. The names match the fields of docs/reference/requests.md.
 type reply struct {
 	Info
+	shardMap
 	Code, Message, Met, Cursor, From, Slice string
 	Key, Value, Data                        []byte
 	Version                                 Revision
 	Expires_at, Time, Written_at            int64
-	Since, Lag_ms, Format                   int64
+	Since, Lag_ms                           int64
 	Retry, Found, Current                   bool
 	Results, Items, Changes, Versions       []*reply
 	cause                                   error
 }
 
-// messageKind separates gets, refreshes and other writes.
-type messageKind struct{ isWrite, changesKeys bool }
+// messageKind separates gets, refreshes and other writes, and the groups that they are sent to.
+type messageKind struct {
+	isWrite, changesKeys bool
+	group                string
+}
 
 const bulkBytes, windowBytes = 16 << 10, 4 << 20
 
@@ -421,6 +429,7 @@ func (w window) enter(bytes int64) (leave func()) {
 type message struct {
 	messageKind
 	id, verb string
+	route    route // of the next attempt
 	ops      []Option
 	results  []chan *reply
 	callers  []context.Context // each ends when its call returns
@@ -469,16 +478,21 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 		return slices.Repeat([]*reply{noReply(false, ctx.Err())}, len(own))
 	}
 
+	var to route
+	if verb != "txn" {
+		to = kv.router.routeOf(ops)
+	}
+
 	kv.mu.Lock()
 	isWrite, newest := len(written) > 0, kv.newest
 	if verb != "" || kv.config.NoBatching {
 		newest = map[messageKind]*message{}
 	}
-	kind := messageKind{isWrite, slices.ContainsFunc(ops, Op.changesKey)}
+	kind := messageKind{isWrite, slices.ContainsFunc(ops, Op.changesKey), to.group}
 	m := newest[kind]
 	if m == nil || m.isSent || m.bytes+bytes > min(kv.nc.MaxPayload(), 1<<20)/2 {
 		kv.number++
-		m = &message{id: fmt.Sprint(kv.name, ":", kv.number), verb: verb, done: make(chan struct{})}
+		m = &message{id: fmt.Sprint(kv.name, ":", kv.number), verb: verb, route: to, done: make(chan struct{})}
 		go kv.send(m, newest[kind], merge(kv.config.Common, Option{"request_id": m.id}, body))
 	}
 	first := len(m.results)
@@ -521,7 +535,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 // send lets callers join while the previous message is in flight (J4). It then repeats the message
 // while a caller waits for a result that another attempt can bring (J1).
 func (kv *KeyValue) send(m, previous *message, body Option) {
-	defer close(m.done)
+	defer kv.finish(m)
 	if previous != nil {
 		select {
 		case <-previous.done:
@@ -566,6 +580,16 @@ func (kv *KeyValue) send(m, previous *message, body Option) {
 	}
 }
 
+// finish lets the next message leave. It forgets this one, because its group may never get another.
+func (kv *KeyValue) finish(m *message) {
+	kv.mu.Lock()
+	defer kv.mu.Unlock()
+	if kv.newest[m.messageKind] == m {
+		delete(kv.newest, m.messageKind)
+	}
+	close(m.done)
+}
+
 // isAwaited returns whether a caller would still wait after this pause.
 func (m *message) isAwaited(pause time.Duration) bool {
 	return slices.ContainsFunc(m.callers, func(ctx context.Context) bool {
@@ -592,13 +616,13 @@ func (kv *KeyValue) whole(m *message, body Option, timeout time.Duration) *reply
 	return r
 }
 
-// attempt sends a message once (J2). It turns the errors of NATS into failures.
+// attempt delivers a message at most once (J2). Only the first attempt takes its route (J10).
 func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *reply {
-	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + kv.config.Keyspace
+	tail := "." + m.verb + "." + kv.config.Keyspace
 	if body["keyspace"] != nil && (m.verb == "txn" || m.verb == "cancel") {
-		subject = strings.TrimSuffix(subject, "."+kv.config.Keyspace) // it would admit no other keyspace
+		tail = "." + m.verb // it would admit no other keyspace
 	} else if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
-		subject += ".read" // a read-only user may use only this subject
+		tail += ".read" // a read-only user may use only this subject
 	} else if m.verb == "scan" || m.verb == "history" || m.verb == "changes" {
 		timeout += 2 * time.Second
 	}
@@ -613,18 +637,46 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 	} else if len(data) > bulkBytes {
 		timeout = max(timeout, 2*time.Second) // a busy node takes 1.5 s, and a copy would add to its load
 	}
+	to := m.route
+	if m.route = (route{}); kv.router.isOpen(to) {
+		subject := kv.config.Root + ".shard." + to.shard + tail
+		r, err := kv.request(subject, data, timeout)
+		kv.router.learn(to, r, err)
+		if err != nats.ErrNoResponders && err != errForbidden {
+			return m.outcome(subject, r, err)
+		}
+	}
+	r, err := kv.request(kv.config.Root+tail, data, timeout)
+	return m.outcome(kv.config.Root+tail, r, err)
+}
+
+var errForbidden = errors.New("NATS forbids the subject")
+
+// request returns a reply or an error of NATS. nats.go shows a forbidden subject only after the timeout.
+func (kv *KeyValue) request(subject string, data []byte, timeout time.Duration) (*reply, error) {
 	before, r := kv.nc.LastError(), &reply{}
 	msg, err := kv.nc.Request(subject, data, timeout)
-	switch after := kv.nc.LastError(); {
-	case err == nil && cbor.Unmarshal(msg.Data, r) == nil:
+	if err == nil {
+		return r, cbor.Unmarshal(msg.Data, r)
+	}
+	if after := kv.nc.LastError(); after != before && strings.Contains(fmt.Sprint(after), `Publish to "`+subject+`"`) {
+		return nil, errForbidden
+	}
+	return nil, err
+}
+
+// outcome returns the reply, or turns an error of NATS into a failure.
+func (m *message) outcome(subject string, r *reply, err error) *reply {
+	switch err {
+	case nil:
 		return r
-	case err == nats.ErrNoResponders:
+	case nats.ErrNoResponders:
 		return fail("SHARD_UNAVAILABLE", "no node serves "+subject+"; is bus_kv running?", true)
-	case err == nats.ErrBadSubject:
+	case nats.ErrBadSubject:
 		return fail("KEYSPACE_UNKNOWN", subject+" is not a subject; check Keyspace and Root", false)
-	case err == nats.ErrMaxPayload:
+	case nats.ErrMaxPayload:
 		return fail("VALUE_TOO_LARGE", "the request exceeds the max_payload of NATS", false)
-	case after != before && strings.Contains(fmt.Sprint(after), `Publish to "`+subject+`"`):
+	case errForbidden:
 		return fail("FORBIDDEN", "NATS forbids "+subject+"; see `bus-kv permissions`", false)
 	}
 	return noReply(m.isWrite, err)

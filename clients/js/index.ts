@@ -1,5 +1,5 @@
 // A client for bus_kv, with the names and habits of NATS KV's client.
-// The rules J1 to J9 are in docs/invariants.md.
+// The rules J1 to J12 are in docs/invariants.md.
 import { isUtf8 } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -7,6 +7,8 @@ import type { NatsConnection, Payload } from "@nats-io/nats-core";
 import * as cbor from "cborg";
 import { Contender } from "./lock.js";
 import type { Lock, LockOptions } from "./lock.js";
+import { Router } from "./route.js";
+import type { Outcome, Route } from "./route.js";
 
 export type { Lock, LockOptions };
 
@@ -48,7 +50,14 @@ export type WatchOptions = {
 
 type Fields = Record<string, any>;
 type Waiter = { deadline: number; isDone?: boolean; finish(result: Fields): void };
-type Message = { id: string; isWrite: boolean; ops: Fields[]; waiters: Waiter[]; bytes: number };
+type Message = {
+  id: string;
+  isWrite: boolean;
+  ops: Fields[];
+  waiters: Waiter[];
+  bytes: number;
+  route?: Route;
+};
 type Kind = "gets" | "refreshes" | "writes";
 /** `open` still takes operations. `newest` resolves when the next message may be sent. */
 type SendQueue = { open?: Message; newest?: Promise<unknown> };
@@ -105,16 +114,17 @@ export class Kvm {
 /** Returns a client that uses `nc`. Rejects unless the keyspace can be read. */
 export async function connect(nc: NatsConnection, keyspace = "default", options?: KvOptions) {
   if (!/^[\w-]{1,64}$/.test(keyspace)) throw new TypeError(`"${keyspace}" cannot be a keyspace`);
-  const kv = new KV(nc, keyspace, options);
-  await kv.get("\0").catch((error) => error.code === "NO_SHARD" || Promise.reject(error));
-  return kv;
+  return KV.open(nc, keyspace, options);
 }
 
 /** A client for one keyspace. Calls reject with KvError, or TypeError for a wrong argument. */
 export class KV {
   #name: string;
   #number = 0;
-  #queues: Record<Kind, SendQueue> = { gets: {}, refreshes: {}, writes: {} };
+  #root: string;
+  #router: Router;
+  /** By the kind of their messages, and the group that they are sent to. */
+  #queues = new Map<string, SendQueue>();
   #window = new SendWindow();
   /** By key, the cancel requests that precede its next write (J6). */
   #abandoned = new Map<string, Fields[]>();
@@ -129,6 +139,21 @@ export class KV {
       throw new TypeError("name must have 1 to 31 letters, digits, _, . and -");
     }
     this.#name = (name ? `${name}@` : "") + randomBytes(16).toString("hex");
+    this.#root = options.root ?? "bkv";
+    const ask = (subject: string, data: Uint8Array) =>
+      this.#request("", `${this.#root}.${subject}.${keyspace}`, data, false, 2000);
+    const askMap = async (data: Uint8Array) => (await ask("map", data)).reply;
+    const map = async () => whole(await askMap(cbor.encode({ cached: true })), askMap);
+    const probe = (shard: string) => ask(`shard.${shard}.get`, cbor.encode({ key: bytesOf("\0") }));
+    this.#router = new Router({ map, probe }, keyspace, options.consistency);
+  }
+
+  /** Use `connect` or `Kvm` instead. */
+  static async open(nc: NatsConnection, keyspace: string, options?: KvOptions) {
+    const kv = new KV(nc, keyspace, options);
+    await kv.get("\0").catch((error) => error.code === "NO_SHARD" || Promise.reject(error));
+    await kv.#router.started();
+    return kv;
   }
 
   /** Reads a key. Returns null if it is absent. */
@@ -353,7 +378,8 @@ export class KV {
 
     const isWrite = written.length > 0;
     const kind = written.some(({ op }) => changesKey(op)) ? "writes" : "refreshes";
-    const message = this.#messageFor(verb, body, isWrite ? kind : "gets", bytes);
+    const route = verb === "txn" ? undefined : this.#router.routeOf(encoded);
+    const message = this.#messageFor(verb, body, isWrite ? kind : "gets", bytes, route);
     const [first, waiters] = [message.waiters.length, [] as Waiter[]];
     const pending = Array.from({ length: count }, () => {
       return new Promise<Fields>((finish) => waiters.push({ deadline, finish }));
@@ -390,16 +416,19 @@ export class KV {
   }
 
   /** Returns the open message if the call may join it. Otherwise schedules a new one (J4). */
-  #messageFor(verb: string, body: Fields, kind: Kind, bytes: number): Message {
+  #messageFor(verb: string, body: Fields, kind: Kind, bytes: number, route?: Route): Message {
     const isShared = !verb && this.options.batching !== false;
-    const queue = isShared ? this.#queues[kind] : {};
+    const name = kind + (route?.group ?? "");
+    if (!this.#queues.has(name)) this.#queues.set(name, {});
+    const queue = isShared ? this.#queues.get(name)! : {};
     const room = Math.min(this.nc.info?.max_payload ?? 0, 2 ** 20) / 2;
     if (queue.open && queue.open.bytes + bytes <= room) {
       queue.open.bytes += bytes;
       return queue.open;
     }
     const id = `${this.#name}:${++this.#number}`;
-    const message = (queue.open = { id, isWrite: kind !== "gets", ops: [], waiters: [], bytes });
+    const message = { id, isWrite: kind !== "gets", ops: [], waiters: [], bytes, route };
+    queue.open = message;
     const sent = Promise.resolve(queue.newest).then(() => {
       if (queue.open === message) queue.open = undefined;
       const send = () => this.#send(message, verb, body);
@@ -411,7 +440,7 @@ export class KV {
   }
 
   /** Repeats a message while a caller waits for a result that another attempt can bring (J1). */
-  async #send({ id, isWrite, ops, waiters }: Message, verb: string, body: Fields) {
+  async #send({ id, isWrite, ops, waiters, route }: Message, verb: string, body: Fields) {
     body = { request_id: id, consistency: this.options.consistency, ...body };
     if (ops.length === 1 && verb !== "batch" && verb !== "txn") {
       [verb, body] = [ops[0].op, { ...body, ...ops[0], op: undefined }];
@@ -420,11 +449,11 @@ export class KV {
     // A subject with a keyspace admits no other. A read-only user may send a batch only to `.read`.
     const onlyReads = !isWrite && (verb === "batch" || verb === "txn");
     const scope = body.keyspace ? "" : `.${this.keyspace}${onlyReads ? ".read" : ""}`;
-    const subject = `${this.options.root ?? "bkv"}.${verb}${scope}`;
     for (let tries = 0, inDoubt = false; waiters.some((w) => !w.isDone); tries++) {
-      const attempt = (data: Uint8Array) =>
-        this.#attempt(verb, subject, data, isWrite, tries ? 2000 : 1000);
-      const reply = await whole(await attempt(data), attempt);
+      const request = (prefix: string, data: Uint8Array) =>
+        this.#request(verb, `${prefix}.${verb}${scope}`, data, isWrite, tries ? 2000 : 1000);
+      const attempt = (data: Uint8Array, to?: Route) => this.#attempt(request, data, to);
+      const reply = await whole(await attempt(data, tries ? undefined : route), attempt);
       const results: Fields[] = (verb === "batch" && reply.results) || waiters.map(() => reply);
       const pause = Math.min(25 * 2 ** tries, 500);
       const next = performance.now() + pause;
@@ -440,31 +469,53 @@ export class KV {
     }
   }
 
-  /** Sends a message once (J2). Turns the errors of NATS into failures. */
+  /** Delivers a message at most once (J2): on its route, or else on the general subject (J10). */
   async #attempt(
+    request: (prefix: string, data: Uint8Array) => Promise<Outcome>,
+    data: Uint8Array,
+    to?: Route,
+  ): Promise<Fields> {
+    if (to && this.#router.isOpen(to)) {
+      const outcome = await request(`${this.#root}.shard.${to.shard}`, data);
+      this.#router.learn(to, outcome);
+      if (outcome.miss !== "unserved" && outcome.miss !== "forbidden") return outcome.reply;
+    }
+    return (await request(this.#root, data)).reply;
+  }
+
+  /** Sends one request. Turns the errors of NATS into failures. */
+  async #request(
     verb: string,
     subject: string,
     data: Uint8Array,
     isWrite: boolean,
     timeout: number,
-  ): Promise<Fields> {
+  ): Promise<Outcome> {
     if (["scan", "history", "changes"].includes(verb)) timeout += 2000;
     if (verb === "txn" && data.length > 4096) timeout += 5000; // a repeat could abort it
     // A busy node takes 1.5 s, and a copy would add to its load.
     if (data.length > BULK_BYTES) timeout = Math.max(timeout, 2000);
-    if (this.nc.isClosed()) return { code: "CLIENT_CLOSED", message: "the connection is closed" };
+    if (this.nc.isClosed()) {
+      return { reply: { code: "CLIENT_CLOSED", message: "the connection is closed" } };
+    }
     if (data.length > (this.nc.info?.max_payload ?? Infinity)) {
-      return { code: "VALUE_TOO_LARGE", message: "the request exceeds the max_payload of NATS" };
+      const message = "the request exceeds the max_payload of NATS";
+      return { reply: { code: "VALUE_TOO_LARGE", message } };
     }
     try {
-      return cbor.decode((await this.nc.request(subject, data, { timeout })).data);
+      return { reply: cbor.decode((await this.nc.request(subject, data, { timeout })).data) };
     } catch (error: any) {
       const cause = error.cause ?? error;
-      if (cause.name === "NoResponders") return noReply(false, `no node serves ${subject}`);
-      if (cause.name !== "PermissionViolationError") return noReply(isWrite, cause.message);
+      if (cause.name === "NoResponders") {
+        return { reply: noReply(false, `no node serves ${subject}`), miss: "unserved" };
+      }
+      if (cause.name !== "PermissionViolationError") {
+        return { reply: noReply(isWrite, cause.message), miss: "silent" };
+      }
       // Without permission for the inbox, the request is executed all the same.
-      const code = isWrite && cause.operation !== "publish" ? "OUTCOME_UNKNOWN" : "FORBIDDEN";
-      return { code, message: `${cause.message}; see \`bus-kv permissions\`` };
+      const miss = cause.operation === "publish" ? "forbidden" : "silent";
+      const code = isWrite && miss === "silent" ? "OUTCOME_UNKNOWN" : "FORBIDDEN";
+      return { reply: { code, message: `${cause.message}; see \`bus-kv permissions\`` }, miss };
     }
   }
 }

@@ -1,6 +1,7 @@
 """Stands between a client and a cluster under a root subject of its own, and injects the faults of cases.json.
 
-Each request with data takes the next fault. The fault "forever" repeats the one before it.
+Each request takes the next fault, except those by which a client follows the map. The fault "forever" repeats the one
+before it.
 
     "lose_request", "lose_reply"   no reply, before or after the cluster has executed the request
     "hold"                         no reply; the cluster gets the request when the test calls `release`
@@ -17,6 +18,11 @@ from nats.errors import Error as NatsError
 
 from bus_kv.errors import CODES
 from tests.support.cluster import Cluster, decode, encode, flush, unique
+
+
+def _follows_the_map(request: Msg) -> bool:
+    tokens = request.subject.split(".")
+    return "map" in tokens or ("shard" in tokens and "get" in tokens and decode(request.data) == {"key": b"\0"})
 
 
 class Proxy:
@@ -51,7 +57,7 @@ class Proxy:
         fault = None
         if not request.reply:
             return
-        if not request.subject.endswith(".map"):
+        if not _follows_the_map(request):
             self.requests.append(request)
             if self.faults:
                 fault = self.faults[0] if self.faults[1:2] == ["forever"] else self.faults.pop(0)

@@ -48,6 +48,8 @@ var (
 	lock    *buskv.Lock
 	timeout time.Duration
 	root    string
+
+	violations atomic.Int64
 )
 
 func main() {
@@ -95,13 +97,20 @@ func execute(c call) (result fields, err error) {
 		if creds := os.Getenv("BUS_KV_CREDS"); creds != "" {
 			login = nats.UserCredentials(creds)
 		}
-		if nc, err = nats.Connect(c.URL, login, inbox); err == nil {
+		count := nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) {
+			if errors.Is(err, nats.ErrPermissionViolation) {
+				violations.Add(1)
+			}
+		})
+		if nc, err = nats.Connect(c.URL, login, inbox, count); err == nil {
 			kv, err = buskv.Connect(ctx, nc, buskv.Config{Keyspace: c.Keyspace, Root: c.Root})
 		}
 	case "use":
 		kv, err = buskv.Connect(ctx, nc, buskv.Config{Keyspace: c.Keyspace, Root: root})
 	case "load":
 		return load(value, c.Callers, time.Now().Add(time.Duration(c.For_ms)*time.Millisecond)), nil
+	case "violations":
+		return fields{"count": violations.Load()}, nil
 	case "check":
 		err = lock.Err()
 	case "close":

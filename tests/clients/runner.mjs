@@ -11,6 +11,7 @@ const hex = (bytes) => Buffer.from(bytes ?? "").toString("hex");
 const bytes = (hex) => (hex === undefined ? undefined : Buffer.from(hex, "hex"));
 const OPERATIONS = { PUT: "put", DEL: "delete", PURGE: "expire" };
 let nc, kv, options, watcher, lock;
+let violations = 0;
 
 function opOf({ call, key, value, by, ttl_ms, revision }) {
   return { op: call, key: bytes(key), value: bytes(value), by, ttl: ttl_ms, previousSeq: revision };
@@ -43,6 +44,11 @@ async function all(iterable) {
   return items;
 }
 
+async function countViolations() {
+  for await (const { error } of nc.status())
+    violations += error?.name === "PermissionViolationError";
+}
+
 async function execute(c) {
   const { key, value, ttl, previousSeq } = opOf(c);
   const signal = c.cancel_after_ms && AbortSignal.timeout(c.cancel_after_ms);
@@ -58,6 +64,7 @@ async function execute(c) {
         inboxPrefix: c.inbox_prefix,
         authenticator: c.creds && nats.credsAuthenticator(readFileSync(c.creds)),
       });
+      countViolations();
       options = { root: c.root, timeout: c.timeout_ms };
     // falls through
     case "use":
@@ -71,6 +78,8 @@ async function execute(c) {
       };
       return (await Promise.all(Array.from({ length: c.callers }, put)), counts);
     }
+    case "violations":
+      return { count: violations };
     case "check":
       return (lock.check(), {});
     case "close":

@@ -6,7 +6,8 @@ fields of its body. The call "values" reads a watch until the client marks the e
 "delete_all" deletes the entries of a scan in one transaction, and names their keys as the client has returned them.
 The call "lock" takes the lock that its key names. "guarded_put", "check", "wait_lost" and "unlock" use the newest lock.
 "use" changes the keyspace, and keeps the connection. "load" lets `callers` put a value again and again `for_ms`.
-The other two runners do not wait for a call that has `in_background`.
+The other two runners do not wait for a call that has `in_background`. Their call "violations" returns how many
+messages NATS has forbidden.
 """
 
 import asyncio

@@ -22,10 +22,11 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.clients.programs import LANGUAGES, Process, ask, command, running
+from tests.clients import routes
+from tests.clients.programs import LANGUAGES, Process, ask, command, connected, running
 from tests.clients.proxy import Proxy
 from tests.clients.runner import BYTE_FIELDS
-from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.cluster import Cluster, cluster_on, unique, until
 from tests.support.command import REPOSITORY
 from tests.support.replicas import NO_DETECTION
 
@@ -130,3 +131,14 @@ async def test_case(cluster: Cluster, language: str, runner: Process, case: str)
             assert len(bodies) >= step["same_requests"], where
             assert len({*bodies}) == 1, where
     await proxy.close()
+
+
+@pytest.mark.parametrize("client", routes.LANGUAGES)
+async def test_calls_are_sent_to_the_group_of_their_key(cluster: Cluster, client: str) -> None:
+    hashed = unique("hashed")
+    async with cluster.client() as db:
+        created = await db.create_keyspace(hashed, policy="hash", shards=3, group="g1")
+        await db.move_shard(created.shards[1], group="g2")
+    for keyspace in (KEYSPACE, hashed):
+        async with connected(cluster, client, keyspace=keyspace) as runner:
+            await routes.until_direct(cluster, runner, keyspace)

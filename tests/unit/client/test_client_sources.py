@@ -9,5 +9,5 @@ CLIENTS = ROOT / "clients"
 
 def test_npm_packages_are_locked_by_hash_and_name_no_registry() -> None:
     packages = json.loads((CLIENTS / "js" / "package-lock.json").read_text())["packages"]
-    assert [*packages.pop("")["dependencies"]] == ["cborg"]
+    assert [*packages.pop("")["dependencies"]] == ["@noble/hashes", "cborg"]
     assert all("integrity" in own and "resolved" not in own for own in packages.values())
