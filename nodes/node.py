@@ -513,7 +513,7 @@ class NodeMachine(Context):
             stats = self.stats()
             reply(unshaped(scope.filter_stats(stats, self.map) if scope else stats))
         elif request.cached:
-            on_map(self.map.public())
+            on_map(self.map.public(self.map.ordered(scope.keyspace) if scope else None))
         else:
             self._map_reader.read(on_map)
 

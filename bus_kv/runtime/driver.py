@@ -120,7 +120,7 @@ class Driver:
         self._leaving: dict[NatsBus, list[Subscription]] = {}
         """The subscriptions that this turn has ended."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._buses = [*dict.fromkeys([bus, self._requests, self._refreshes])]
+        self._buses = [bus, self._requests, self._refreshes]
         for each in self._buses:
             each.after_read = self._turn_now
 

@@ -166,7 +166,7 @@ class Relay(TimedComponent):
     def on_message(self, message: Received) -> None:
         """Confirm the envelopes that have arrived before an empty one."""
         if message.body:
-            self._effects.drop("envelope", MalformedRequest("it is not an envelope of plain requests"))
+            self._effects.drop("relay", MalformedRequest("it is not an envelope of plain requests"))
         elif message.reply:
             self._effects.append(Publish(message.reply, b""))
 

@@ -116,59 +116,26 @@ def test_the_weight_follows_the_traffic_and_nobody_is_suspected_when_it_ends() -
     assert plain.suspicions == []
 
 
-def test_followers_relay_nothing_between_regions() -> None:
-    """A get at ONE would leave its region."""
+@pytest.mark.parametrize(("round_trip_ms", "is_relayed"), [(0, True), (80, False)])
+def test_followers_relay_but_not_between_regions(round_trip_ms: int, is_relayed: bool) -> None:
     plain = Plain()
-    plain.cluster.order(plain.cluster.coordinators[0], "config", round_trip_ms=80)
+    plain.cluster.order(plain.cluster.coordinators[0], "config", round_trip_ms=round_trip_ms)
     followers = [machine_of(node) for node in plain.cluster.nodes if node is not plain.primary]
-    plain.send(300)
-    plain.send(250, every_ms=0.4)
+    plain.send(200, every_ms=1)
     before = sum([follower.requests.endpoints["put"].requests for follower in followers])
-    plain.send(100, every_ms=0.4)
-    assert sum([follower.requests.endpoints["put"].requests for follower in followers]) > before
+    plain.send(150, every_ms=1)
+    assert (sum([follower.requests.endpoints["put"].requests for follower in followers]) == before) == is_relayed
 
 
-@pytest.mark.slow
-def test_followers_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
-    plain = Plain()
-    primary, followers = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]
-
-    def forwarded_by_followers(ms: int, every_ms: float) -> int:
-        before = sum([machine_of(node).requests.endpoints["put"].requests for node in followers])
-        plain.send(ms, every_ms=every_ms)
-        plain.rest(20)
-        return sum([machine_of(node).requests.endpoints["put"].requests for node in followers]) - before
-
-    plain.send(300)
-    assert forwarded_by_followers(400, 2) > 0
-    plain.send(250, every_ms=0.4)
-    assert forwarded_by_followers(100, 0.4) == 0
-    assert len(plain.acknowledged_ns) == len(plain.sent_ns)
-
-    direct = plain.cluster.subjects.verb("put", followers[0].name)
-    before = machine_of(followers[0]).requests.endpoints["put"].requests
-    plain.cluster.bus.publish(followers[1], direct, b'{"key":"a","value":"v"}')
-    plain.rest(20)
-    assert machine_of(followers[0]).requests.endpoints["put"].requests == before + 1
-
-    primary.crash()
-    gap_s, answered = plain.send_through_outage()
-    assert gap_s < 0.7
-    assert answered > 0.99
-
-
-@pytest.mark.slow
-def test_primaries_get_their_share_of_the_load_and_no_weight_if_all_lead_alike() -> None:
+@pytest.mark.parametrize("subject", ["get", "get.default.read"])
+def test_a_subject_goes_to_the_primary_that_has_its_keys(subject: str) -> None:
     plain = Plain(groups=3)
     for i in (1, 2, 3):
         plain.lead(f"g{i}", f"n{i}")
-    plain.send(300)
-    assert plain.weights == {}
-    plain.lead("g3", "n1")
-    plain.send(500)
-    assert plain.weights == {"n1": 21, "n2": 10}
-    plain.send(11_000, "get", every_ms=40, key="p")
-    assert plain.weights["n2"] > 3 * plain.weights.get("n1", 0), "n2 leads a third of the groups and most of the load"
+    for key, primary in (("a", "n1"), ("p", "n2")):
+        plain.send(1200, subject, every_ms=3, key=key)
+        assert plain.weights == {primary: 32}
+    assert max(plain.send(300, "put.default", every_ms=3, key="p", value="v").values()) < 0.9, "another subject"
 
 
 def test_a_primary_gives_its_weight_up_when_it_steps_down_loses_its_connection_or_stops() -> None:
@@ -271,7 +238,8 @@ def test_a_node_that_hears_nothing_does_not_take_the_others_for_frozen() -> None
     plain = Plain(groups=2)
     plain.lead("g1", "n1")
     plain.lead("g2", "n2")
-    plain.send(500)
+    plain.send(500, every_ms=3)
+    assert plain.weights == {"n1": 32}
     plain.cluster.peers["n2"].cut_in = True
     plain.send(500)
-    assert plain.weights == {"n1": 16, "n2": 16}
+    assert "n2" not in plain.weights

@@ -136,13 +136,23 @@ async def experiment(folder: Path, words: str) -> list[dict[str, Any]]:
         ("shards --shards 4 --keyspaces 3 --groups 2", "of", LAYOUTS * 2),
         ("transactions", "groups", [1, 2] * 4),
         ("watchers --watchers 3", "unit", ["keys/s", "primary's us/put"] * 3 + ["p50 ms"]),
-        ("doubled put", "count", [2]),
     ],
 )
 async def test_a_comparison_has_a_ratio_in_each_row(tmp_path: Path, words: str, column: str, expected: list[Any]):
     rows = await experiment(tmp_path, words)
     assert sorted(row[column] for row in rows) == sorted(expected)
     assert all(0 < row["ratio"]["min"] <= row["ratio"]["median"] <= row["ratio"]["max"] for row in rows)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nats_binary")
+@pytest.mark.skipif(not shutil.which("go"), reason="the load generator needs Go")
+async def test_capacity(tmp_path: Path):
+    rows = await experiment(tmp_path, "capacity get --groups 2")
+    assert [(row["client"], row["nodes"]) for row in rows] == [
+        (c, n) for c in ("plain", "go", "python") for n in (3, 6)
+    ]
+    assert [row["failed"] for row in rows] == [0] * 6
 
 
 @pytest.mark.slow

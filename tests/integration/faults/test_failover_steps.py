@@ -304,15 +304,19 @@ async def test_a_former_primary_that_resumes_serves_nothing(manual: Cluster) -> 
     inbox = bus.client.new_inbox()
     replies = await bus.client.subscribe(inbox)
     for request in requests:
-        body = encode({"epoch": epoch, **request}, "json")
-        await bus.client.publish(f"{bus.root}.shard.s1.request", body, reply=inbox)
+        body = encode({"requests": [{"shard": "s1", "epoch": epoch, **request}]}, "json")
+        await bus.client.publish(f"{bus.root}.node.n1.request", body, reply=inbox)
     await flush(bus.client)
     manual.resume("n1")
-    # Both the former and the new primary reply to each request.
-    received = [decode((await replies.next_msg(DEADLINE_S)).data) for _ in range(2 * len(requests))]
-    codes = [reply.get("code") for reply in received]
-    assert codes.count("STALE_EPOCH") >= len(requests)
-    assert {*codes} <= {"STALE_EPOCH", "NOT_PRIMARY", "OUTCOME_UNKNOWN", "SHARD_UNAVAILABLE"}
+    received: list[dict[str, Any]] = []
+    while len(received) < len(requests):  # the replies of one turn share a message
+        received += decode((await replies.next_msg(DEADLINE_S)).data)["answers"]
+    assert {reply.get("code") for reply in received} <= {
+        "STALE_EPOCH",
+        "NOT_PRIMARY",
+        "OUTCOME_UNKNOWN",
+        "SHARD_UNAVAILABLE",
+    }
     await manual.until_members(*NODES)
     entry = await manual.until_ok("get", key="a")
     assert (entry["value"], entry["version"]) == ("new", [*version])

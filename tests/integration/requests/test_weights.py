@@ -13,6 +13,7 @@ import pytest
 from bus_kv.local.nats_server import free_ports
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import SUBSCRIPTIONS_FREE, NatsBus
+from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.support.cluster import Bus, Cluster, until
 from tests.support.command import DEADLINE_S, run_module
@@ -143,13 +144,12 @@ async def test_the_weight_passes_to_the_successor_of_a_frozen_or_stopped_primary
 
 
 @pytest.mark.slow
-async def test_followers_relay_requests_to_a_busy_primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_followers_relay_requests_to_the_primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with monitored(tmp_path, monkeypatch) as cluster:
         await cluster.until_weighted("get.default.read", "get.>", 32)
-        relayed = f"{ROOT}.node.{await cluster.primary()}.verb.*.>"
+        relayed = Subjects(ROOT).node_relay(await cluster.primary())
 
         async def has_relayed() -> bool:
-            """Nothing else sends requests to the primary's own subject."""
             assert await cluster.send("get.default.read", 1000) == 1000
             _, text = await probe(cluster.port, "/connz?subs=detail")
             lists = [each.get("subscriptions_list_detail", []) for each in json.loads(text)["connections"]]

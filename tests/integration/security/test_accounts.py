@@ -157,6 +157,16 @@ async def test_a_plain_request_from_another_account_is_answered(company: Company
         assert (await Bus(everything, ROOT).ok("incr", key="n", **ORDERS))["value"] == "1"
         assert (await Bus(shop, ROOT).ok("incr.orders", key="n"))["value"] == "2"
         assert (await Bus(shop, ROOT).ask("get.orders", key="n", keyspace="default")).code == "FORBIDDEN"
+        assert (await Bus(shop, ROOT).ok("shard.orders-1.incr.orders", key="n"))["value"] == "3"
+
+
+async def test_the_primary_answers_a_relayed_request_from_another_account(company: Company) -> None:
+    """The header that NATS adds to such a request, and its reply subject, must not keep it from being relayed."""
+    async with await company.plain("SHOP") as shop, await company.plain("node") as node:
+        envelopes = await node.subscribe(Subjects(ROOT).node_inbox("*"))
+        async with asyncio.timeout(DEADLINE_S):
+            while not any([b"_R_." in (await envelopes.next_msg()).data for _ in range(envelopes.pending_msgs)]):
+                await asyncio.gather(*[Bus(shop, ROOT).ok("get.orders", key="n") for _ in range(50)])
 
 
 @pytest.mark.slow

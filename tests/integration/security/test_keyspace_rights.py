@@ -252,11 +252,13 @@ async def test_the_command_line_and_the_blocking_client_work(cluster: Cluster) -
 async def test_nats_refuses_every_other_subject(cluster: Cluster, name: str) -> None:
     s, keyspace = Subjects(ROOT), TENANTS[name][0]
     requests = [s.node_request("n1"), *[s.verb(v, node) for v in VERBS for node in ("", "n1")]]
+    requests += [s.shard_verb("s1", verb) for verb in ("get", "put", "batch")]
     publish = [
         *[f"{subject}{end}" for subject in requests for end in ("", ".default", ".default.read")],
         s.shard_request("s1"),
         s.shard_read("s1"),
         s.node_inbox("n1"),
+        s.node_relay("n1"),
         s.group_replicate("g1"),
         s.map_event,
         s.heartbeat("n1"),
@@ -272,6 +274,7 @@ async def test_nats_refuses_every_other_subject(cluster: Cluster, name: str) -> 
     if "--read-only" in TENANTS[name]:
         writing = [s.verb(verb) for verb in ("put", "batch", "txn", "cancel")]
         publish += [f"{own}.orders" for own in (*writing, s.verb("put", "n1"), s.node_request("n1"))]
+        publish.append(s.shard_verb("s1", "put.orders"))
     subscribe = [
         f"{ROOT}.>",
         s.map_event,

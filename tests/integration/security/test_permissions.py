@@ -130,6 +130,7 @@ async def test_no_role_has_more_rights_than_it_needs(cluster: Cluster) -> None:
     publish = dict.fromkeys(foreign, "") | {
         s.verb("put"): "client operator",
         s.shard_request("s1"): "client operator",
+        s.shard_verb("s1", "put.default"): "client operator",
         s.verb("sql"): "analyst operator",
         s.node_request("n1"): "client operator node",
         s.admin("config"): "operator",
@@ -141,6 +142,7 @@ async def test_no_role_has_more_rights_than_it_needs(cluster: Cluster) -> None:
         "_INBOX_coordinator.x": "node",
         "_INBOX_client.x": "node",
         s.node_inbox("n1"): "node coordinator",
+        s.node_relay("n1"): "node coordinator",
         s.failover_event("g1"): "node coordinator",
         s.map_event: "coordinator",
         f"$KV.{s.bucket}.map": "coordinator",

@@ -34,6 +34,9 @@ KEYED_BY_ID = (
 )
 """Fields whose value may be a dictionary that is not a record."""
 
+DROPPED_FIELD = "wants_relays"
+"""An optional field of the heartbeats of format 2. Without it, a node of 0.3.0 forwards requests, as it does anyway."""
+
 
 @pytest.fixture(params=range(FORMAT_OLDEST, FORMAT + 1))
 def format(request: pytest.FixtureRequest) -> int:
@@ -82,6 +85,8 @@ def test_the_golden_bytes_are_still_written(format: int) -> None:
             assert written == stored[name], name
         else:
             old = named(stored[name])
+            if name.startswith("heartbeat"):
+                old.pop(DROPPED_FIELD, None)
             assert only_fields_of(old, named(written)) == old, name
 
 
@@ -110,7 +115,7 @@ def test_messages_and_tables_keep_their_shapes(format: int, tmp_path: Path) -> N
     stored, present = golden(format, "shapes.json"), shapes(tmp_path)
     # A refusal of SQL always has a reason, but it is read like any other "reply refused".
     stored = {path: text for path, text in stored.items() if not path.startswith("sql reply refused")}
-    stored.pop("heartbeat.wants_relays", None)  # a node of 0.3.0 forwards requests if it is absent
+    stored.pop(f"heartbeat.{DROPPED_FIELD}", None)
     assert {path: present.get(path) for path in stored} == stored
     # A newer format may add cases, such as a type of message, because it uses them only after the upgrade.
     allowed = ("optional",) if format == FORMAT else ("optional", "case")

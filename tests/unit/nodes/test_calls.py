@@ -9,18 +9,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bus_kv.core.machine import CALLS, Calls, Publish, Replies, Responded, SendRequest
+from bus_kv.core.machine import CALLS, Calls, Messages, Publish, Replies, Responded, SendRequest, Warn
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor, encode_json
+from bus_kv.protocol.messages.relay import Envelope, encode_envelope
 from bus_kv.protocol.operations import KINDS
 from bus_kv.protocol.replies import result_of
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.verbs import decode_request, parse_request
 from bus_kv.routing.router import GATHER_NS_MAX
 from bus_kv.subjects import is_id
+from nodes.gateway.arrivals import requests_in
 from nodes.gateway.calls import decode_calls, encode_results
 from tests.support.gateway import Gateway
 
@@ -241,6 +243,28 @@ def test_a_write_that_waits_for_the_disk_delays_no_other_caller() -> None:
     assert [(caller.keys(i), caller.batches[i][2]) for i in range(3)] == [("abc", True), ("ac", False), ("b", False)]
     assert caller.batches[2][1].request_id(0) == caller.batches[0][1].request_id(1)
     assert caller.put("d") == 4
+
+
+@pytest.mark.parametrize(
+    "envelope",
+    [
+        *[
+            encode_envelope(Envelope("get", "", replies, [b'{"key":"a"}']))
+            for replies in (b"$JS.API.STREAM.DELETE.x", b"BKV.event.map", b"a\r\nPUB", b"a b", b"a" * 4001)
+        ],
+        encode_envelope(Envelope("sql", "", b"inbox", [b"{}"])),
+        encode_envelope(Envelope("get", "", b"", [])),
+        b"\xc1",
+    ],
+    ids=range(8),
+)
+def test_a_forged_envelope_makes_a_node_send_nothing(envelope: bytes) -> None:
+    node = Caller().node
+    for event in requests_in(
+        node, Messages(node.config.subjects.node_relay(node.config.id).encode(), [b"x"], [envelope], {})
+    ):
+        node.step(event, 0)
+    assert [type(effect) for effect in node.take_ready(0).effects] == [Warn]
 
 
 def test_requests_beyond_the_limit_are_refused() -> None:

@@ -296,7 +296,7 @@ def test_a_primary_listens_before_it_serves_and_leaves_earlier_epochs_to_their_p
     append = node.take_ready(0).append
     assert append is not None
     node.step(AppendCompleted(append.ticket), 0)
-    assert Subscribe("shard", "s1", True) in node.take_ready(0).effects
+    assert Subscribe("direct", "s1", True) in node.take_ready(0).effects
     body = encode_cbor({"epoch": epoch, "ops": [{"op": "put", "key": b"a", "value": b"1"}]})
     node.step(Received("shard", "s1", body, reply="inbox"), 0)
     (reply,) = [e for e in node.take_ready(0).effects if isinstance(e, Publish)]

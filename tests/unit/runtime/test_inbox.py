@@ -53,6 +53,22 @@ def test_requests_are_late_after_a_while_and_abandoned_after_a_long_one() -> Non
     assert names(inbox.take_abandoned(ABANDONED_FACTOR * WAIT_NS + 1)) == ["old"]
 
 
+def test_requests_of_the_same_kind_join_a_column_until_a_turn_begins() -> None:
+    inbox = Inbox(100, WAIT_NS)
+
+    def add(body: bytes, **fields: Any) -> None:
+        inbox.add_calls(Calls(**{"verb": "get", "scope": "", "replies": [body], "bodies": [body]} | fields), 0)
+
+    add(b"a")
+    for fields in ({"verb": "put"}, {"scope": "orders"}, {"keyspace": "orders"}, {"is_direct": True}):
+        add(b"other", **fields)
+    add(b"b", headers={0: {"name": "value"}})
+    first = inbox.popleft()
+    add(b"c")
+    assert first == Calls("get", "", [b"a", b"b"], [b"a", b"b"], {1: {"name": "value"}})
+    assert len(inbox) == 5
+
+
 def test_each_request_of_a_column_counts_and_long_columns_are_cut() -> None:
     room, count = 2 * CALLS_MAX + 10, 3 * CALLS_MAX
     inbox, numbers = Inbox(room + 1, WAIT_NS), [b"%d" % i for i in range(count)]
