@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress, takewhile
 from operator import attrgetter
 
@@ -19,7 +20,7 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.machine import CALLS, Calls, Publish, Received, Responded, SendRequest
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS
-from bus_kv.protocol.codec import context_in, decode_body
+from bus_kv.protocol.codec import COUNT_MAX, context_in, decode_body
 from bus_kv.protocol.messages.relay import RELAY_FORMAT, Envelope, decode_envelope, encode_envelope
 from bus_kv.protocol.shard_map import Group, GroupRange, GroupState
 from bus_kv.subjects import Subjects
@@ -29,7 +30,7 @@ from nodes.replica import Replicas
 from nodes.status.heartbeats import Beats
 
 CONFIRM_NS = 100 * MILLISECOND_NS
-"""Interval at which a node asks the primaries to confirm its envelopes."""
+"""Shortest interval at which a node asks a primary to confirm its envelopes."""
 TRUST_NS = 250 * MILLISECOND_NS
 """A node relays for this long after a primary's last reply. A frozen primary takes the requests of this time along."""
 UNCONFIRMED_BYTES_MAX = 1 << 20
@@ -66,6 +67,8 @@ class _Unconfirmed:
     envelopes: dict[int, tuple[Calls, int]] = field(default_factory=dict)
     """Correlation -> the requests and their bytes, oldest first."""
     bytes: int = 0
+    asked_ns: int = 0
+    """Time of the last request for a confirmation."""
 
 
 class Relay(TimedComponent):
@@ -138,7 +141,10 @@ class Relay(TimedComponent):
             unconfirmed = self._unconfirmed[primary]
             unconfirmed.envelopes[self._ask(primary, body)] = calls, size
             unconfirmed.bytes += size
-            self.timers.start_once("confirm", node.now_ns + CONFIRM_NS, self._ask_to_confirm)
+            if node.now_ns >= unconfirmed.asked_ns + CONFIRM_NS:  # in the same write, so that it wakes no node
+                unconfirmed.asked_ns = node.now_ns
+                self._ask(primary, b"")
+                self.timers.start(primary, node.now_ns + node.answer_within_ns, partial(self._forget, primary))
         elif count > 1:
             self._send(primary, calls.cut(0, count // 2))
             self._send(primary, calls.cut(count // 2, count))
@@ -152,16 +158,6 @@ class Relay(TimedComponent):
         return correlation
 
     # ---- confirmations ----
-
-    def _ask_to_confirm(self) -> None:
-        """Send an empty envelope to each primary that has got others. Forget one that has long been silent."""
-        node = self._node
-        for primary in [primary for primary, unconfirmed in self._unconfirmed.items() if unconfirmed.envelopes]:
-            if node.now_ns < self._gateway.peers[primary].replied_ns + node.answer_within_ns:
-                self._ask(primary, b"")
-                self.timers.start_once("confirm", node.now_ns + CONFIRM_NS, self._ask_to_confirm)
-            else:
-                self._forget(primary, self._ask(primary, b""))
 
     def on_message(self, message: Received) -> None:
         """Confirm the envelopes that have arrived before an empty one."""
@@ -187,7 +183,8 @@ class Relay(TimedComponent):
                 self._gateway.accept(calls, self._node.now_ns)
         return True
 
-    def _forget(self, primary: str, last: int) -> None:
+    def _forget(self, primary: str, last: int = COUNT_MAX) -> None:
+        """Drop the envelopes up to a correlation. NATS has delivered them, or has lost them."""
         unconfirmed = self._unconfirmed[primary]
         for correlation in [*takewhile(last.__ge__, self._asked)]:
             if self._asked[correlation] == primary:
