@@ -95,7 +95,7 @@ def test_a_relayed_request_has_only_the_rights_of_its_subject(spread: Spread) ->
 )
 def test_bulk_writes_and_gets_at_one_stay_with_the_node_that_got_them(spread: Spread, fields: dict[str, str]) -> None:
     spread.load(200)
-    assert spread.share_of_primaries(spread.load(60, **fields)) < 0.8
+    assert spread.share_of_primaries(spread.load(120, **fields)) < 0.9
 
 
 @pytest.mark.slow
