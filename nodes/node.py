@@ -253,9 +253,9 @@ class NodeMachine(Context):
             self.payload.on_oversized(longest, self.now_ns)
         if calls.is_direct or self.weights.leads_all:
             self.gateway.accept(calls, self.now_ns)
-            self.weights.count(calls, led=len(calls.bodies))
+            self.weights.count(calls)
         else:
-            self.weights.count(calls, led=self._relay.accept(calls))
+            self.weights.count(calls, self._relay.accept(calls))
 
     def _on_message(self, message: Received) -> None:
         if len(message.body) > self.payload.own_bytes and message.channel in machine.REQUESTS:

@@ -21,7 +21,7 @@ from bus_kv.core.machine import CALLS, Calls, Publish, Received, Responded, Send
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS
 from bus_kv.protocol.codec import COUNT_MAX, context_in, decode_body
-from bus_kv.protocol.messages.relay import RELAY_FORMAT, Envelope, decode_envelope, encode_envelope
+from bus_kv.protocol.messages.relay import Envelope, can_relay, decode_envelope, encode_envelope
 from bus_kv.protocol.shard_map import Group, GroupRange, GroupState
 from bus_kv.subjects import Subjects
 from nodes.context import Context, TimedComponent
@@ -81,24 +81,24 @@ class Relay(TimedComponent):
         self._asked: dict[int, str] = {}
         """Correlation -> node, for the envelopes and the requests for a confirmation."""
 
-    def accept(self, calls: Calls) -> int:
-        """Relay the requests for other primaries, and give the rest to the gateway. Return how many this node leads."""
+    def accept(self, calls: Calls) -> list[str]:
+        """Relay the requests for other primaries, and give the rest to the gateway.
+
+        Return the primary of each request, or "" if it has none at the moment.
+        """
         node, own, groups = self._node, self._node.config.id, self._node.map.groups
         keys, keyspaces, levels = _read_heads(calls)
         ranges = node.map.group_ranges_of(keyspaces, keys)
         primaries = [_primary_of(groups[each.group]) if each and each.is_ok else "" for each in ranges]
-        led = primaries.count(own)
-        # A relayed refresh would arrive behind bulk writes (C15). Between regions, a get at ONE would leave its region.
-        is_allowed = node.map.format >= RELAY_FORMAT and calls.verb != "refresh" and not node.map.round_trip_ms
-        if led == len(keys) or not is_allowed or len(calls.scope) > SCOPE_CHARS_MAX:
+        # A relayed refresh would arrive behind bulk writes (C15).
+        may_relay = can_relay(node.map) and calls.verb != "refresh" and len(calls.scope) <= SCOPE_CHARS_MAX
+        if not may_relay or primaries.count(own) == len(keys):
             self._gateway.accept(calls, node.now_ns)
-            return led
+            return primaries
 
-        for i in self._served_here(calls, ranges, keyspaces, levels):
-            primaries[i] = own
-        positions: defaultdict[str, list[int]] = defaultdict(list)
+        staying, positions = self._served_here(calls, ranges, keyspaces, levels), defaultdict[str, list[int]](list)
         for i, primary in enumerate(primaries):
-            positions[primary].append(i)
+            positions[own if i in staying else primary].append(i)
         kept: list[int] = []
         for primary, chosen in positions.items():
             if primary in ("", own) or not self._is_trusted(primary):
@@ -107,11 +107,11 @@ class Relay(TimedComponent):
                 self._send(primary, calls.select(chosen))
         if kept:
             self._gateway.accept(calls.select(sorted(kept)), node.now_ns)
-        return led
+        return primaries
 
     def _served_here(
         self, calls: Calls, ranges: list[GroupRange | None], keyspaces: list[str], levels: list[str]
-    ) -> list[int]:
+    ) -> set[int]:
         """Return the positions of traced requests, of bulk writes, and of gets at ONE that a local replica serves."""
         found = [i for i, headers in calls.headers.items() if context_in(headers)]
         if max(map(len, calls.bodies)) > BULK_BYTES:  # the gateway's window bounds them (C15)
@@ -124,7 +124,7 @@ class Relay(TimedComponent):
                 for i, range_ in compress(enumerate(ranges), at_one):
                     if range_ and (replica := self._replicas.get(range_.group)) and replica.serves_at_one:
                         found.append(i)
-        return found
+        return {*found}
 
     def _is_trusted(self, primary: str) -> bool:
         """The reply to a forwarded batch counts too. So forwarding finds out when a node may relay again."""

@@ -6,15 +6,16 @@ on a subject is the number of its further subscriptions. Weights decide only who
 While there is traffic, each tick takes these steps:
 
 1. `_measure` finds the subjects that have traffic.
-2. `_choose` gives a weight to those whose keys this node leads, and to those on which a frozen node gets requests.
+2. `_choose` gives them weights: on the primary of their keys, or on the relay nodes if they have several primaries.
+   It also outweighs frozen nodes.
 3. `_step` changes the subscriptions, a few at a time.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 from bus_kv.core.effects import Effects
 from bus_kv.core.machine import CALLS, WEIGHT, Calls, Subscribe
@@ -41,14 +42,17 @@ HOLD_NS = 5 * SECOND_NS
 RATIO = 16
 """Requests for a primary per request for another node, also a frozen one. It gives the primary nine in ten. More does
 not pay: a NATS server scans the whole queue group for each request that it gets from another server."""
+RELAY_WEIGHT = int(__import__("os").environ.get("W", 256))
+"""The weight of a relay node. The other nodes then get less than one request in a hundred. Each of those travels alone,
+and costs its primary as much as fifty others."""
 ROOM = 16_384
 """The most subscriptions that a node adds, on all subjects together."""
 USUAL_PART = 4
 """Without a frozen node, the weights take at most this part of the room, so that a successor can exceed them."""
 SAMPLE = 32
 LED_FROM, LED_UNTIL = 0.8, 0.6
-"""A node takes a weight if it leads the keys of 80 % of at least 32 requests on a subject, and keeps it down to 60 %.
-With less, it would relay more than it saves, and these relays should be the work of the idle nodes."""
+"""A primary takes a subject if it leads the keys of 80 % of at least 32 requests, and keeps it down to 60 %. With less,
+it would relay many requests, which is better left to a node that leads nothing."""
 SAMPLES_MAX = 128
 """The most subjects of single keyspaces that can have a weight. Each heartbeat lists them."""
 LIMIT_KEPT_NS = 600 * SECOND_NS
@@ -60,9 +64,10 @@ class _Sample:
     """The requests that NATS has given to this node on one subject. They are a random sample of all."""
 
     until_ns: int = 0
-    count: int = 0
-    led: int = 0
-    is_led: bool = False
+    counts: Counter[str] = field(default_factory=Counter)
+    """The requests since the last decision, by the primary of their keys."""
+    primary: str | None = None
+    """The node that leads most of the keys, or "" if none does. None before the first decision."""
 
 
 @dataclass(eq=False)
@@ -94,22 +99,21 @@ class Weights(TimedComponent):
 
     # ---- events ----
 
-    def count(self, calls: Calls, led: int) -> None:
-        """Count requests. This node leads the keys of `led` of them."""
+    def count(self, calls: Calls, primaries: Sequence[str] = ()) -> None:
+        """Count requests. `primaries` has that of each, unless they are direct or this node leads all groups."""
         if calls.is_direct:
             self.count_direct(len(calls.bodies))
             return
         self._counts[calls.verb + SCOPED if calls.scope else calls.verb] += len(calls.bodies)
         self._keep_ticking()
-        if self.leads_all:
+        if not primaries:
             return
         subject = f"{calls.verb}.{calls.scope}" if calls.scope else calls.verb
-        if subject not in self._samples and led and len(self._samples) < SAMPLES_MAX and self._is_known(subject):
+        if subject not in self._samples and len(self._samples) < SAMPLES_MAX and self._is_known(subject):
             self._samples[subject] = _Sample()
         if sample := self._samples.get(subject):
             sample.until_ns = self._node.now_ns + HOLD_NS
-            sample.count += len(calls.bodies)
-            sample.led += led
+            sample.counts.update(filter(None, primaries))
 
     def count_direct(self, count: int) -> None:
         self._counts[DIRECT] += count
@@ -122,6 +126,7 @@ class Weights(TimedComponent):
 
     def on_map(self) -> None:
         map = self._node.map
+        self.prober.on_map()
         primaries = dict.fromkeys([group.primary for group in map.groups.values() if map.shards_of(group.id)])
         self.leads_all = [*primaries] == [self._node.config.id]
         self._primaries = [id for id in primaries if id in map.nodes and map.nodes[id].state is NodeState.UP]
@@ -181,9 +186,10 @@ class Weights(TimedComponent):
         self._active = {subject: until_ns for subject, until_ns in self._active.items() if now_ns < until_ns}
         self._samples = {subject: sample for subject, sample in self._samples.items() if now_ns < sample.until_ns}
         for sample in self._samples.values():
-            if sample.count >= SAMPLE:
-                sample.is_led = sample.led >= sample.count * (LED_UNTIL if sample.is_led else LED_FROM)
-                sample.count = sample.led = 0
+            if (total := sample.counts.total()) >= SAMPLE:
+                [(primary, count)] = sample.counts.most_common(1)
+                is_led = count >= total * (LED_UNTIL if primary == sample.primary else LED_FROM)
+                sample.primary, sample.counts = primary if is_led else "", Counter()
         if self.has_direct_requests != (DIRECT in self._active):
             self.has_direct_requests = DIRECT in self._active
             self._announce()
@@ -192,31 +198,38 @@ class Weights(TimedComponent):
 
     def _choose(self) -> None:
         node, weights = self._node, dict[str, float]()
-        up = [id for id, known in node.map.nodes.items() if known.state is NodeState.UP]
-        takers = self._primaries or up
         # Requests have a connection of their own. Without the other one, a node can serve few of them.
-        if node.config.id in takers and not self._is_stopped and node.config.is_connected():
-            others = sum([known.state is not NodeState.DOWN for known in node.map.nodes.values()]) - 1
-            led = [subject for subject, sample in self._samples.items() if sample.is_led]
-            led = [subject for subject in self._active if subject != DIRECT] if self.leads_all else led
-            weights = _fit(dict.fromkeys(led if self._primaries else (), RATIO * others), self._room // USUAL_PART)
+        if not self._is_stopped and node.config.is_connected():
+            weights = _fit(self._usual(), self._room // USUAL_PART)
             if frozen := self.prober.frozen():
-                for subject, weight in self._outweighing(frozen, len(takers)).items():
-                    weights[subject] = max(weights.get(subject, 0), weight)
+                weights |= {s: w for s, w in self._outweighing(frozen).items() if w > weights.get(s, 0)}
         wanted = {subject: int(weight) for subject, weight in _fit(weights, self._room).items() if weight >= 1}
         if wanted != self._wanted:
             self._wanted = wanted
             self._step()
 
-    def _outweighing(self, frozen: list[Peer], takers: int) -> dict[str, float]:
+    def _usual(self) -> dict[str, float]:
+        own, nodes = self._node.config.id, self._node.map.nodes.values()
+        if own in self.prober.relay_nodes:
+            return {subject: RELAY_WEIGHT for subject, sample in self._samples.items() if sample.primary == ""}
+        if own not in self._primaries:
+            return {}
+        others = sum([known.state is not NodeState.DOWN for known in nodes]) - 1
+        if self.leads_all:
+            return {subject: RATIO * others for subject in self._active if subject != DIRECT}
+        return {subject: RATIO * others for subject, sample in self._samples.items() if sample.primary == own}
+
+    def _outweighing(self, frozen: list[Peer]) -> dict[str, float]:
         """Return this node's part of the weights that leave frozen nodes one request in RATIO."""
-        map, weights = self._node.map, dict[str, float]()
-        announced = [subject for peer in frozen for subject in peer.weights if self._is_known(subject)]
-        for subject in dict.fromkeys([*[subject for subject in SUBJECTS if subject in self._active], *announced]):
-            weights[subject] = RATIO * sum([1 + peer.weights.get(subject, 0) for peer in frozen]) / takers
+        map, own, weights = self._node.map, self._node.config.id, dict[str, float]()
+        up = [id for id, known in map.nodes.items() if known.state is NodeState.UP]
+        if own in (takers := [*self.prober.relay_nodes] or self._primaries or up):
+            announced = [subject for peer in frozen for subject in peer.weights if self._is_known(subject)]
+            for subject in [*[subject for subject in SUBJECTS if subject in self._active], *announced]:
+                weights[subject] = RATIO * sum([1 + peer.weights.get(subject, 0) for peer in frozen]) / len(takers)
         if map.format >= RELAY_FORMAT and DIRECT in self._active:
             for id in [id for peer in frozen for id in peer.groups]:
-                if id in map.groups and map.groups[id].primary == self._node.config.id:
+                if id in map.groups and map.groups[id].primary == own:
                     weights |= {f"{SHARD}{shard.id}.>": RATIO for shard in map.shards_of(id)}
         return weights
 

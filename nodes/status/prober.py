@@ -2,7 +2,8 @@
 
 A request that NATS delivers to a crashed or frozen primary passes no gateway that could report it. So a follower probes
 a primary that has announced a weight or direct requests, whenever the log's messages pause. A primary that has just
-become idle, serves only gets or is overloaded answers the probe, and is not suspected.
+become idle, serves only gets or is overloaded answers the probe, and is not suspected. A group's relay node has weights
+too. The other followers of its group probe it.
 
 A frozen node keeps its subscriptions until NATS drops it. Probes also tell it from a node that is gone.
 """
@@ -16,6 +17,7 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.node_calls import NodeCalls
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages.heartbeat import PROBE, Heartbeat, decode_heartbeat
+from bus_kv.protocol.messages.relay import can_relay
 from bus_kv.protocol.shard_map import NodeState, suspect_after_ns
 from nodes.context import Context
 from nodes.replica import Replicas
@@ -24,7 +26,7 @@ from nodes.status.heartbeats import suspicion_of
 
 SILENCE_NS = 100 * MILLISECOND_NS
 """A watched node is probed after this long without a message, and has this long and a round trip to reply."""
-NO_REPLY = "it attracts requests, and its followers get no reply"
+NO_REPLY = "it attracts requests, and the members of its group get no reply"
 
 
 @dataclass(slots=True)
@@ -37,8 +39,8 @@ class Peer:
     heard_ns: int = 0
     probed_ns: int = 0
     """Time of the first probe since `heard_ns`, or 0."""
-    followed_in: str = ""
-    """A group in which this node was its follower at the last check."""
+    watched_in: str = ""
+    """The group for which this node watched it at the last check, as its primary or as its relay node."""
 
 
 class PeerProber:
@@ -46,6 +48,20 @@ class PeerProber:
         self._node, self._effects, self._replicas, self._calls = node, effects, replicas, calls
         self.peers: dict[str, Peer] = {}
         """The other nodes that NATS is assumed to deliver requests to."""
+        self.relay_nodes: dict[str, str] = {}
+        """Node -> the group whose relay node it is."""
+
+    def on_map(self) -> None:
+        """Choose for each group a member that is up and leads nothing. All nodes choose the same.
+
+        There are none if they would be too few for the requests of all primaries.
+        """
+        map, chosen = self._node.map, dict[str, str]()
+        primaries = {group.primary for group in map.groups.values()}
+        for id in sorted(map.groups):
+            up = [node.id for node in map.nodes_of(map.groups[id]) if node.state is NodeState.UP]
+            chosen |= dict.fromkeys([node for node in up if node not in primaries and node not in chosen][:1], id)
+        self.relay_nodes = chosen if can_relay(map) and 1 < len(primaries) <= 2 * len(chosen) else {}
 
     def on_heartbeat(self, beat: Heartbeat, has_groups: bool = True) -> None:
         if beat.node not in self.peers and beat.node not in self._node.map.nodes:
@@ -62,30 +78,39 @@ class PeerProber:
             return
         if body is None:
             del self.peers[id]
-            if peer.followed_in:
-                self._effects.append(suspicion_of(self._node, id, peer.followed_in, "no responders"))
+            if peer.watched_in:
+                self._effects.append(suspicion_of(self._node, id, peer.watched_in, "no responders"))
         elif (beat := decode_heartbeat(body)).node == id:
             self.on_heartbeat(beat, has_groups=False)
 
     def check(self) -> None:
         """Probe the watched nodes that are silent, and suspect a primary that has not replied. Call it regularly."""
-        node, followed, strays = self._node, dict[str, str](), self._strays()
+        node, watched, strays = self._node, dict[str, str](), self._strays()
         for group, replica in self._replicas.items():
             follower = replica.log.follower
             if replica.log.status is Status.FOLLOWING and (peer := self.peers.get(follower.primary)):
-                followed[follower.primary] = group
+                watched[follower.primary] = group
                 if follower.arrived_ns > peer.heard_ns:
                     peer.heard_ns, peer.probed_ns = follower.arrived_ns, 0
+        watched |= {id: group for id, group in self.relay_nodes.items() if self._watches_relay_node(id, group)}
         for id, peer in self.peers.items():
-            peer.followed_in = followed.get(id, "") if peer.attracts_requests and id not in strays else ""
+            peer.watched_in = watched.get(id, "") if peer.attracts_requests and id not in strays else ""
             silence_ns = node.now_ns - peer.heard_ns
-            if silence_ns < SILENCE_NS or not (peer.followed_in or id in strays):
+            if silence_ns < SILENCE_NS or not (peer.watched_in or id in strays):
                 continue
             is_overdue = silence_ns >= suspect_after_ns(node.map, node.knobs)
-            if peer.followed_in and is_overdue and self._is_silent(peer):
-                self._effects.append(suspicion_of(node, id, peer.followed_in, NO_REPLY))
+            if peer.watched_in and is_overdue and self._is_silent(peer):
+                self._effects.append(suspicion_of(node, id, peer.watched_in, NO_REPLY))
             peer.probed_ns = peer.probed_ns or node.now_ns
             self._calls.send(id, PROBE, partial(self._on_probed, id, peer))
+
+    def _watches_relay_node(self, id: str, group: str) -> bool:
+        """The primary has enough to do, so it watches only if no other member can."""
+        map, own = self._node.map, self._node.config.id
+        if group not in self._replicas or id not in self.peers or not self.peers[id].weights:
+            return False
+        up = [node.id for node in map.nodes_of(map.groups[group]) if node.id != id and node.state is NodeState.UP]
+        return own in ([node for node in up if node != map.groups[group].primary] or up)
 
     def frozen(self) -> list[Peer]:
         """Return the nodes that get requests and do not answer them.
@@ -104,7 +129,8 @@ class PeerProber:
             for id, peer in self.peers.items()
             if id not in map.nodes
             or map.nodes[id].state is NodeState.DOWN
-            or (id not in primaries and (peer.weights or (peer.attracts_requests and peer.groups)))
+            or (id not in primaries and peer.weights and id not in self.relay_nodes)
+            or (id not in primaries and peer.attracts_requests and peer.groups)
         ]
 
     def _is_silent(self, peer: Peer) -> bool:

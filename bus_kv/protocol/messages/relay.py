@@ -4,9 +4,15 @@ from msgspec import MsgspecError, Struct, msgpack
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Text
+from bus_kv.protocol.shard_map import ShardMap
 
 RELAY_FORMAT = 3
 """The first format in which primaries take envelopes, and plain requests on the subjects of their shards."""
+
+
+def can_relay(map: ShardMap) -> bool:
+    """Between regions nothing is relayed, because a get at ONE would leave its region."""
+    return map.format >= RELAY_FORMAT and not map.round_trip_ms
 
 
 class Envelope(Struct, gc=False):
