@@ -114,6 +114,8 @@ class InternalKnobs:
     """Uncommitted bytes of a group beyond which it refuses bulk writes. A refresh commits only after them."""
     calls_max: int = 8192
     """Requests that wait at a gateway for other nodes, or at a group for its log."""
+    polls_max: int = 32_768
+    """Polls of watches that wait at a gateway. Each takes a few kB."""
     parked_bytes_max: int = 64 << 20
     """Keys and values of the requests that wait at a gateway, or at a group for its disk."""
 

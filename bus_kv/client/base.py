@@ -30,6 +30,7 @@ from bus_kv.client.locks import OpenLocks
 from bus_kv.client.queries import TimeLimit
 from bus_kv.client.session import BulkItem, Session
 from bus_kv.client.telemetry import CallTracer, ClientMetrics, call_tracer
+from bus_kv.client.watch import Polls
 from bus_kv.errors import BusKVError, ClientClosed, Forbidden, MalformedRequest, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
@@ -92,6 +93,7 @@ class ClientBase(Administration):
         self.sizes: Sizes
         self.key_locks = KeyLocks()
         self.open_locks = OpenLocks()
+        self._polls = Polls()
         self._value_bytes_max = 0
         self._tracer: CallTracer | None = None
         self._turn_ns = 0

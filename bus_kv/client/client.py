@@ -591,7 +591,7 @@ class Client(ClientBase):
             check_kind("since", since, str)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError("timeout_s must be a number of seconds, or None")
-        return Watch(self.call, self._known_map, fields, since, timeout_s)
+        return Watch(self.call, self._known_map, self._polls, fields, since, timeout_s)
 
     async def sql(
         self, query: str, parameters: SqlParameters = (), *, keyspace: str | None = None, timeout_s: float | None = None

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Generic, Self, TypeVar
@@ -13,6 +14,7 @@ from zlib import crc32
 from bus_kv.client.queries import SendVerb
 from bus_kv.client.results import Value
 from bus_kv.errors import BusKVError, CursorTooOld
+from bus_kv.knobs import WAIT_MS_MAX
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.messages.watch import ChangesReply
@@ -24,8 +26,26 @@ Converted = TypeVar("Converted")
 
 WAIT_MS = 8000
 """Time that one poll waits for a change. It delays the detection of a hung node that the map still shows as up."""
+RENEWAL_MS = 8
+"""A client with thousands of idle watches renews one of them per this time, as far as `WAIT_MS_MAX` allows."""
 CHANGES_MAX = 1000
 PAUSE_S, PAUSE_S_MAX = 0.01, 1.0
+
+
+class Polls:
+    """The waiting polls of one client. The more there are, the longer each waits."""
+
+    def __init__(self) -> None:
+        self._count = 0
+
+    @contextmanager
+    def one_more(self) -> Iterator[int]:
+        """Count a poll while the block runs. Yield its `wait_ms`."""
+        self._count += 1
+        try:
+            yield min(max(WAIT_MS, RENEWAL_MS * self._count), WAIT_MS_MAX)
+        finally:
+            self._count -= 1
 
 
 @dataclass(eq=False)
@@ -87,13 +107,14 @@ class Watch(Generic[Value]):
         self,
         call: SendVerb,
         known_map: Callable[[], Awaitable[ShardMap]],
+        polls: Polls,
         fields: dict[str, object],
         since: str | None,
         timeout_s: float | None,
         convert: Callable[[Change], Change[Value]] | None = None,
     ) -> None:
         self._call, self._known_map, self._timeout_s = call, known_map, timeout_s
-        self._fields, self._convert = fields, convert
+        self._polls, self._fields, self._convert = polls, fields, convert
         self.page_size = CHANGES_MAX
         """The number of changes that one poll asks for, up to 10,000."""
         self.prefers_primary = False
@@ -107,7 +128,7 @@ class Watch(Generic[Value]):
 
     def converting(self, convert: Callable[[Change], Change[Converted]]) -> Watch[Converted]:
         """Return a watch with the arguments of this one, which converts each change."""
-        return Watch(self._call, self._known_map, self._fields, self._since, self._timeout_s, convert)
+        return Watch(self._call, self._known_map, self._polls, self._fields, self._since, self._timeout_s, convert)
 
     @property
     def cursor(self) -> str | None:
@@ -136,7 +157,8 @@ class Watch(Generic[Value]):
     async def __anext__(self) -> Change[Value]:
         while (change := self.take()) is None:
             try:
-                await self._poll(WAIT_MS)
+                with self._polls.one_more() as wait_ms:
+                    await self._poll(wait_ms)
             except CursorTooOld:
                 if not self._received:
                     raise

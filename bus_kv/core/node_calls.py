@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
@@ -54,8 +55,8 @@ class NodeCalls:
         """
         self._on_unreachable = on_unreachable
         self._clock, self._effects, self._subjects, self._forget_after_ns = clock, effects, subjects, forget_after_ns
-        self._sent: dict[int, _Sent] = {}
-        """By correlation, oldest first."""
+        self._sent: OrderedDict[int, _Sent] = OrderedDict()
+        """By correlation, oldest first. A plain dict would step over all deleted entries to find its first."""
         self.timers: Timers[_Timed] = Timers()
         self._count = 0
 

@@ -2,19 +2,20 @@
 
 A poll reads the groups of its keys in turn (a *pass*), and replies with the first changes that it finds. If there
 are none, it waits until a member of one of these groups wakes it, and reads again. Passes begin at *ticks*. The more
-watchers a node has, the rarer are its ticks, so watchers cannot take the node's time from writers.
+changes a node delivers, the rarer are its ticks, so watchers cannot take the node's time from writers. An idle watch
+delays no tick.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from msgspec import structs
 
 from bus_kv.core.node_calls import NodeCalls
-from bus_kv.core.timers import Timers
+from bus_kv.core.timers import NEVER_NS, Timers
 from bus_kv.errors import BusKVError, CursorTooOld, ErrorDetail, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import watch
@@ -45,10 +46,20 @@ from nodes.kv.request import ReplyTo
 from nodes.replica import Replicas
 
 REPLY_NS = 1_000_000
-WAITER_NS = 500_000
+WAKE_NS = 500_000
 SUBRANGE_NS = 20_000
 TICK_NS_MAX = 500 * MILLISECOND_NS
-"""Each reply, waiter and subrange read delays the next tick by this much, up to the maximum."""
+"""Each reply, wake-up, busy watch and subrange read delays the next tick by this much, up to the maximum."""
+IDLE_WAIT_MS = 1000
+"""A poll that waits this long in vain is idle, and its reply delays no tick. Shorter ones could come at any rate."""
+TURN_PASSES_MAX = 32
+"""Passes that begin in one turn of the node. A new map may wake all polls, and the node must still answer probes."""
+BATCH_NS = 100 * MILLISECOND_NS
+BATCH_POLLS = 64
+"""Many polls end in batches of about this size, at multiples of this time. A batch shares turns and socket writes."""
+WAIT_KEEPALIVES = 8
+"""The longest wait, in idle keepalive intervals. Only its end reveals that a member is silent, and advances the cursor
+in the groups that have no changes. A poll with one group, at this node, needs neither."""
 RETRY_NS = 20 * MILLISECOND_NS
 """Pause after both a follower and the primary have refused a read. It grows with the number of failures."""
 AVOID_KEEPALIVES = 5
@@ -86,6 +97,12 @@ class _Poll:
     """The sources that this pass has yet to read."""
     unchanged: list[tuple[str, str, list[Subrange]]] = field(default_factory=list)
     """(group, member, subranges) of the sources that had no changes."""
+    waits: dict[_Wait, list[Subrange]] = field(default_factory=dict)
+    """The waits that have not ended, each with the subranges that it stands for."""
+    is_woken: bool = False
+    """Whether a wait has ended before its time since the poll last began to wait."""
+    map_version: int = 0
+    """The map with which the last pass has chosen its sources."""
     read: Read | None = None
     """The read in flight, or the one that failed last."""
     node: str = ""
@@ -98,16 +115,22 @@ class _Poll:
     give_up_ns: int = 0
     """The end of the time for this pass. 0 while the poll waits."""
 
+    def leave_waits(self) -> None:
+        """The waits go on. The next poll of the same keys joins them."""
+        for wait in self.waits:
+            del wait.polls[self]
+        self.waits = {}
+
 
 @dataclass(slots=True, eq=False)
 class _Wait:
     """One waiter at a member, for all polls of this gateway with the same keys."""
 
-    after: Version
+    group: str
     member: str
+    after: Version
     until_ns: int
-    polls: list[tuple[_Poll, list[Subrange]]]
-    """Each poll with its subranges in the member's group."""
+    polls: dict[_Poll, None] = field(default_factory=dict)
 
 
 class Watches:
@@ -123,9 +146,14 @@ class Watches:
         self._calls = calls
         self.feeds = Feeds(node, replicas)
         self._polls: dict[ChangesRequest, _Poll] = {}
-        self.due: dict[_Poll, None] = {}
-        """The polls that read at the next tick."""
-        self._waits: dict[tuple[str, bytes, KeyRange], _Wait] = {}
+        self._woken: dict[_Poll, None] = {}
+        """The polls that read first at the next tick, because their keys have probably changed."""
+        self._due: dict[_Poll, None] = {}
+        """The other polls that read at the next tick."""
+        self._ready: deque[_Poll] = deque()
+        """The polls whose tick has come, and that wait for a turn."""
+        self._waits: OrderedDict[tuple[str, bytes, KeyRange], _Wait] = OrderedDict()
+        """Oldest first."""
         self.timers = Timers[_Poll]()
         self._avoid_until_ns: dict[str, int] = {}
         self._tick_ns = self._last_id = self._clients = 0
@@ -134,21 +162,27 @@ class Watches:
         """Begin a poll, or join an equal one."""
         node, poll = self._node, self._polls.get(request)
         try:
-            if self._clients >= node.knobs.calls_max:
+            if self._clients >= node.knobs.polls_max:
                 raise Overloaded("this node has too many watchers; send it again")
             # A new watch must begin after its request has arrived (W4), so it never joins another.
             if poll is None or request.cursor is None:
                 cursor = _cursor_of(request, node.map)
                 self._last_id += 1
-                until_ns = node.now_ns + request.wait_ms * MILLISECOND_NS
+                until_ns = self._end_ns(request.wait_ms * MILLISECOND_NS, self._last_id)
                 poll = _Poll(self._last_id, request, cursor, cursor, until_ns)
                 self._polls[request] = poll
-                self.due[poll] = None
+                self._due[poll] = None
         except BusKVError as error:
             self._requests.send(reply_to, error)
             return
         self._clients += 1
         poll.clients.append(reply_to)
+
+    def _end_ns(self, wait_ns: int, poll_id: int) -> int:
+        """Choose when a poll or a wait ends. Among many it is early, so watches that began together renew apart."""
+        end_ns = self._node.now_ns + wait_ns
+        batches = min(len(self._polls) // BATCH_POLLS, wait_ns // 4 // BATCH_NS)
+        return (end_ns // BATCH_NS - poll_id % batches) * BATCH_NS if batches else end_ns
 
     # ---- a pass ----
 
@@ -156,7 +190,8 @@ class Watches:
         """Choose the sources to read with the current map, and read the first."""
         node, request = self._node, poll.request
         poll.give_up_ns = poll.give_up_ns or node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
-        poll.unchanged = []
+        poll.unchanged, poll.map_version = [], node.map.map_version
+        poll.leave_waits()
         if any(version > node.map.map_version for *_, version in points_of(poll.cursor.subranges)):
             node.fetch_map()
         try:
@@ -169,7 +204,6 @@ class Watches:
             else:
                 self._reply(poll, error)
             return
-        self._delay_tick(SUBRANGE_NS * len(poll.cursor.subranges))
         begun = [source for source in sources if source.subranges[0].point is not None]
         unread = [source for source in sources if source.subranges[0].point is None]
         if request.cursor is None and not request.values:
@@ -277,60 +311,85 @@ class Watches:
         """Wait for a change after a pass that found none, or reply if the time is over."""
         node, request = self._node, poll.request
         if request.cursor is None or node.now_ns >= poll.until_ns:
-            self._reply(poll, KeyChanges([], [], 0))
+            self._reply_empty(poll)
             return
-        poll.give_up_ns = 0
-        until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
-        self.timers.start(poll.id, until_ns + LATE_NS if poll.unchanged else until_ns, poll)
+        if poll.is_woken:  # in vain, and a member that refuses to wait would do it again at once
+            self._delay_tick(WAKE_NS + SUBRANGE_NS * len(poll.cursor.subranges))
+        poll.give_up_ns, poll.is_woken = 0, False
         for group, member, subranges in poll.unchanged:
-            name, after = (group, poll.cursor.prefix, request.keys), log_position(min(points_of(subranges)))
-            known = self._waits.get(name)
-            if known and known.after <= after and node.now_ns < known.until_ns <= until_ns:
-                known.polls.append((poll, subranges))
-                continue
-            self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, subranges)])
-            wait = Wait(*name, after, until_ns - node.now_ns)
-            on_woken = bind(self._on_woken, name, shared)
-            if member == node.config.id:
-                self.feeds.wait(wait, on_woken)
-            else:
-                self._calls.ask(member, AwaitChange(wait), on_woken)
+            self._wait_at(member, group, poll, subranges)
+        self._expect_wake_up(poll)
+        if poll.map_version != node.map.map_version:  # `on_map` skips the polls that are in a pass
+            self._due[poll] = None
 
-    def _on_woken(self, name: tuple[str, bytes, KeyRange], shared: _Wait, reply: Woken | Refused) -> None:
-        """Skip the positions without changes. Under load they would leave the buffer before the next pass."""
-        if self._waits.get(name) is shared:
+    def _wait_at(self, member: str, group: str, poll: _Poll, subranges: list[Subrange]) -> None:
+        """Wait at a member, or join a wait for the same keys."""
+        node, now_ns, until_ns = self._node, self._node.now_ns, poll.until_ns
+        longest_ns = WAIT_KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
+        if (member != node.config.id or len(poll.unchanged) > 1) and until_ns > now_ns + longest_ns:
+            until_ns = self._end_ns(longest_ns, poll.id)
+        while self._waits and next(iter(self._waits.values())).until_ns <= now_ns:
+            self._waits.popitem(last=False)  # its member may never reply
+        name, after = (group, poll.cursor.prefix, poll.request.keys), log_position(min(points_of(subranges)))
+        known = self._waits.get(name)
+        is_usable = known and known.after <= after and now_ns < known.until_ns <= poll.until_ns
+        shared = known if known and is_usable else _Wait(group, member, after, until_ns)
+        shared.polls[poll] = None
+        poll.waits[shared] = sorted([*poll.waits.get(shared, ()), *subranges])  # a moving shard is a second source
+        if shared is known:
+            return
+        self._waits[name] = shared
+        self._waits.move_to_end(name)
+        on_woken = bind(self._on_woken, name, shared)
+        if member == node.config.id:
+            self.feeds.wait(Wait(*name, after, until_ns - now_ns), on_woken)
+        else:
+            # A little longer, because the member's clock may be faster, and an early reply looks like a change.
+            self._calls.ask(member, AwaitChange(Wait(*name, after, (until_ns - now_ns) * 1001 // 1000)), on_woken)
+
+    def _expect_wake_up(self, poll: _Poll) -> None:
+        self.timers.start(poll.id, min([wait.until_ns + LATE_NS for wait in poll.waits], default=poll.until_ns), poll)
+
+    def _on_woken(self, name: tuple[str, bytes, KeyRange], ended: _Wait, reply: Woken | Refused) -> None:
+        """Continue the polls of a wait. If it has lasted its whole time, their keys have not changed."""
+        if self._waits.get(name) is ended:
             del self._waits[name]
-        quiet = reply.quiet if isinstance(reply, Woken) else shared.after
-        for poll, subranges in shared.polls:
-            # Only a poll that still waits since the same pass is at these subranges.
-            if poll.clients and not poll.give_up_ns and any(s is subranges for *_, s in poll.unchanged):
-                skipped = [
-                    s._replace(point=max(s.point, (*quiet, s.point[RANGES_VERSION]))) for s in subranges if s.point
-                ]
-                poll.cursor = poll.cursor.replaced(skipped)
-                self.due[poll] = None
+        now_ns, quiet = self._node.now_ns, reply.quiet if isinstance(reply, Woken) else ended.after
+        for poll in ended.polls:
+            # Skip the positions without changes. Under load they would leave the buffer before the next pass.
+            subranges = poll.waits.pop(ended)
+            skipped = [s._replace(point=max(s.point, (*quiet, s.point[RANGES_VERSION]))) for s in subranges if s.point]
+            poll.cursor = poll.cursor.replaced(skipped)
+            if poll.is_woken or now_ns < ended.until_ns:
+                poll.is_woken, self._woken[poll] = True, None
+            elif now_ns < poll.until_ns:
+                self._wait_at(ended.member, ended.group, poll, skipped)
+                self._expect_wake_up(poll)
+            elif not poll.waits:  # a change at the last moment is found by the client's next poll
+                self._reply_empty(poll)
 
     def on_map(self, old: ShardMap, map: ShardMap) -> None:
         """Wake the polls whose keys have other owners now, or whose member is gone."""
-
-        def is_gone(group: str, member: str) -> bool:
-            known, node = map.groups.get(group), map.nodes.get(member)
-            return not (known and known.member(member) and node and node.state is not NodeState.DOWN)
-
-        self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
         changed = {k for k in old.keyspaces if old.group_ranges(k) != map.group_ranges(k)}
         changed |= changed_records(old.keyspaces, map.keyspaces).keys()
+        members = _live_members(map)
+        if not changed and members >= _live_members(old):
+            return
+        self._waits = OrderedDict((k, w) for k, w in self._waits.items() if (w.group, w.member) in members)
         for poll in [poll for poll in self.timers.items() if not poll.give_up_ns]:
-            if poll.request.keyspace in changed or any(is_gone(*source[:2]) for source in poll.unchanged):
-                self.due[poll] = None
+            if poll.request.keyspace in changed or any((w.group, w.member) not in members for w in poll.waits):
+                self._due[poll] = None
+
+    # ---- ticks ----
 
     def next_work_ns(self) -> int:
-        """Return the time of the next tick that has polls to continue or waiters to wake."""
-        work_ns = 0 if self.due else self.feeds.next_ns()
-        return max(work_ns, self._tick_ns)
+        """Return the time at which `on_deadline` has work, apart from `timers`."""
+        if self._ready:
+            return 0
+        has_work = self._woken or self._due or self.feeds.has_writes()
+        return min(self._tick_ns if has_work else NEVER_NS, self.feeds.timers.next_ns)
 
     def on_deadline(self, now_ns: int) -> None:
-        has_silent = False
         for poll in self.timers.pop_due(now_ns):
             if poll.node:
                 avoid_ns = AVOID_KEEPALIVES * self._node.knobs.keepalive_idle_ms * MILLISECOND_NS
@@ -339,18 +398,19 @@ class Watches:
             elif poll.give_up_ns:
                 self._begin_pass(poll)
             else:
-                self.due[poll] = None
-                has_silent = True
-        if has_silent:
-            self._waits = {k: w for k, w in self._waits.items() if w.until_ns > now_ns}
-        if self._tick_ns <= now_ns and (self.due or self.feeds.next_ns() <= now_ns):
-            self._tick_ns = now_ns
-            self._delay_tick(WAITER_NS * max(self.feeds.waiting_count, 1))
-            self.feeds.wake_due()
-            due, self.due = self.due, {}
-            for poll in due:
-                if poll.clients and not poll.give_up_ns:
-                    self._begin_pass(poll)
+                self._due[poll] = None
+        if self._tick_ns <= now_ns:
+            if self.feeds.has_writes():
+                self._delay_tick(WAKE_NS * self.feeds.wake_changed())
+            self._ready.extendleft(reversed(self._woken))
+            self._ready += [poll for poll in self._due if poll not in self._woken]
+            self._woken, self._due = {}, {}
+        if self.feeds.timers.next_ns <= now_ns:
+            self.feeds.on_deadline(now_ns)
+        for _ in range(min(len(self._ready), TURN_PASSES_MAX)):
+            poll = self._ready.popleft()
+            if poll.clients and not poll.give_up_ns:
+                self._begin_pass(poll)
 
     def _delay_tick(self, delay_ns: int) -> None:
         now_ns = self._node.now_ns
@@ -358,19 +418,25 @@ class Watches:
 
     def leave(self) -> None:
         """End all polls, so that their clients go to other nodes at once."""
-        for poll in [*self.due, *self.timers.items()]:
+        for poll in [*self._woken, *self._due, *self._ready, *self.timers.items()]:
             self._reply(poll, ShardUnavailable("this node is shutting down; send it again"))
 
     # ---- the reply ----
 
-    def _reply(self, poll: _Poll, answer: KeyChanges | BusKVError) -> None:
+    def _reply_empty(self, poll: _Poll) -> None:
+        is_idle = poll.request.cursor is not None and poll.request.wait_ms >= IDLE_WAIT_MS
+        self._reply(poll, KeyChanges([], [], 0), is_idle)
+
+    def _reply(self, poll: _Poll, answer: KeyChanges | BusKVError, is_idle: bool = False) -> None:
         """Send the same reply to all clients of the poll. It is encoded once per codec."""
         clients, poll.clients, poll.sources = poll.clients, [], []
+        poll.leave_waits()
         self._clients -= len(clients)
         self.timers.stop(poll.id)
         if self._polls.get(poll.request) is poll:
             del self._polls[poll.request]
-        self._delay_tick(REPLY_NS * len(clients))
+        if clients and not is_idle:
+            self._delay_tick(REPLY_NS * len(clients) + SUBRANGE_NS * len(poll.cursor.subranges))
         bodies: dict[Codec, bytes | BusKVError] = {}
         for client in clients:
             if client.codec not in bodies:
@@ -449,6 +515,11 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if is_deleted:
         raise _too_old(RECREATED, cursor)
     return cursor, [_PollSource(group, recipient, (*own,)) for (group, recipient, _), own in owned.items()]
+
+
+def _live_members(map: ShardMap) -> set[tuple[str, str]]:
+    """Return (group, node) for the members that are not down."""
+    return {(g.id, n.id) for g in map.groups.values() for n in map.nodes_of(g) if n.state is not NodeState.DOWN}
 
 
 def _is_answer_to(read: Read, subranges: list[Subrange]) -> bool:

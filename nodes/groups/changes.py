@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import partial
 
-from bus_kv.core.timers import NEVER_NS
+from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, Overloaded
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, WAIT_MS_MAX
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
@@ -17,45 +18,62 @@ from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, log_posi
 from nodes.context import Context
 from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
-from nodes.kv.recent import Keys
+from nodes.kv.recent import Keys, KeysIndex
 from nodes.kv.request import GroupResult, Request
 from nodes.replica import Replica, Replicas
 
 STALE_KEEPALIVES = 4
 """A replica that has not been up to date for this many idle keepalive intervals refuses reads. It may be cut off."""
+BUSY_NS = 3 * SECOND_NS
+"""A watch is busy for this long after a change of its keys, if it waits again."""
+WAITERS_PER_POLL = 4
+"""A member has room for this many times `polls_max` waiters. A poll waits in each of its groups, from any gateway."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Waiter:
+    id: int
+    among: _Waiters
     keys: Keys
-    quiet: Version
-    """The position up to which its keys have not changed."""
-    deadline_ns: int
+    after: Version
     reply: Reply[Woken]
 
+    @property
+    def quiet(self) -> Version:
+        """The position up to which its keys have not changed."""
+        return max(self.after, self.among.seen)
 
-@dataclass(slots=True)
+
+@dataclass(slots=True, eq=False)
 class _Waiters:
+    """The waiters of one group."""
+
+    id: int
     replica: Replica
     seen: Version
-    """The position up to which all waiters have been compared with the writes."""
-    deadline_ns: int = NEVER_NS
-    waiters: list[_Waiter] = field(default_factory=list)
+    """The position up to which the writes have been compared with the waiters."""
+    all: dict[_Waiter, None] = field(default_factory=dict)
+    by_keys: KeysIndex[_Waiter] = field(default_factory=KeysIndex)
 
 
 class Feeds:
     def __init__(self, node: Context, replicas: Replicas) -> None:
         self._node, self._replicas = node, replicas
-        self.stale_ns = STALE_KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
-        """Also the longest wait, so that a gateway notices a member that has fallen silent."""
-        self.waiting: dict[str, _Waiters] = {}
-        self.waiting_count = 0
+        self._stale_ns = STALE_KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
+        self._waiting: dict[str, _Waiters] = {}
+        self.timers = Timers[_Waiter | _Waiters]()
+        """The end of each wait, and for each group with waiters the next check that its replica is up to date."""
+        self._changed_ns: OrderedDict[Keys, int] = OrderedDict()
+        """The keys of the waiters that a write has woken within BUSY_NS, oldest first."""
+        self._busy: set[Keys] = set()
+        """Those of them that were waited for again."""
+        self._last_id = 0
 
     def _up_to_date(self, group: str) -> Replica | None:
         replica = self._replicas.try_use(group)
         if replica is None or not replica.serves_at_one:
             return None
-        return replica if self._node.now_ns - replica.log.fresh_ns <= self.stale_ns else None
+        return replica if self._node.now_ns - replica.log.fresh_ns <= self._stale_ns else None
 
     def _watch(self, replica: Replica) -> None:
         """Make the replica keep its writes for a while, and learn of commits early."""
@@ -123,50 +141,84 @@ class Feeds:
 
     def wait(self, wait: Wait, reply: Reply[Woken]) -> None:
         """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
-        replica, waiting = self._up_to_date(wait.group), self.waiting.get(wait.group)
+        replica, waiting = self._up_to_date(wait.group), self._waiting.get(wait.group)
         is_replaced = waiting is not None and waiting.replica is not replica
-        if replica is None or is_replaced or self.waiting_count >= self._node.knobs.calls_max:
+        if replica is None or is_replaced or len(self.timers) >= WAITERS_PER_POLL * self._node.knobs.polls_max:
             reply(Woken(wait.after))
             return
         self._watch(replica)
-        waiting = self.waiting.setdefault(wait.group, _Waiters(replica, wait.after))
-        deadline_ns = self._node.now_ns + min(wait.duration_ns, self.stale_ns)
-        waiting.waiters.append(_Waiter(Keys.of(wait.prefix, wait.keys), wait.after, deadline_ns, reply))
-        waiting.seen = min(waiting.seen, wait.after)
-        waiting.deadline_ns = min(waiting.deadline_ns, deadline_ns)
-        self.waiting_count += 1
+        now_ns, keys = self._node.now_ns, Keys.of(wait.prefix, wait.keys)
+        if keys in self._changed_ns:
+            self._busy.add(keys)
+        if _may_have_changed(replica, keys, wait.after):  # since the gateway's read
+            reply(Woken(wait.after))
+            return
+        if waiting is None:
+            self._last_id += 1
+            waiting = self._waiting[wait.group] = _Waiters(self._last_id, replica, replica.log.tail.base)
+            self.timers.start(waiting.id, now_ns + self._stale_ns, waiting)
+        self._last_id += 1
+        waiter = _Waiter(self._last_id, waiting, keys, wait.after, reply)
+        waiting.all[waiter] = None
+        waiting.by_keys.add(keys, waiter)
+        self.timers.start(waiter.id, now_ns + min(wait.duration_ns, WAIT_MS_MAX * MILLISECOND_NS), waiter)
 
-    def next_ns(self) -> int:
-        """Return the time at which `wake_due` has work."""
-        due_ns = NEVER_NS
-        for waiting in self.waiting.values():
+    def has_writes(self) -> bool:
+        """Return whether `wake_changed` has writes to compare with the waiters."""
+        for waiting in self._waiting.values():  # noqa: SIM110 - each turn of the node runs this
             if waiting.seen < waiting.replica.log.tail.base:
-                return 0
-            due_ns = min(due_ns, waiting.deadline_ns)
-        return due_ns
+                return True
+        return False
 
-    def wake_due(self) -> None:
-        """Wake the waiters whose keys were written, whose time is over, or whose writes have left the buffer."""
-        now_ns, woken = self._node.now_ns, list[_Waiter]()
-        for group, waiting in [*self.waiting.items()]:
-            recent, applied = waiting.replica.store.recent, waiting.replica.log.tail.base
-            chunks = recent.chunks_after(waiting.seen)
-            waiters, waiting.waiters = waiting.waiters, []
-            for waiter in waiters:
-                is_woken = waiter.quiet < recent.after
-                for chunk in chunks:
-                    is_woken = is_woken or bool(chunk.find(waiter.keys, waiter.quiet))
-                if not is_woken:
-                    waiter.quiet = max(waiter.quiet, applied)
-                is_due = is_woken or waiter.deadline_ns <= now_ns
-                (woken if is_due else waiting.waiters).append(waiter)
+    def wake_changed(self) -> int:
+        """Wake the waiters whose keys were written, or whose writes have left the buffer.
+
+        Return their number plus that of the busy watches, which the next writes will probably wake.
+        """
+        now_ns, changed_ns, count = self._node.now_ns, self._changed_ns, 0
+        while changed_ns and next(iter(changed_ns.values())) + BUSY_NS <= now_ns:
+            self._busy.discard(changed_ns.popitem(last=False)[0])
+        for waiting in [*self._waiting.values()]:
+            replica, seen = waiting.replica, waiting.seen
+            recent, applied = replica.store.recent, replica.log.tail.base
+            if applied <= seen:
+                continue
+            suspects = [*waiting.all] if seen < recent.after else waiting.by_keys.find(recent.tokens_after(seen))
+            for waiter in suspects:
+                if _may_have_changed(replica, waiter.keys, waiter.quiet):
+                    self._wake(waiter)
+                    self._busy.discard(waiter.keys)
+                    changed_ns[waiter.keys] = now_ns
+                    changed_ns.move_to_end(waiter.keys)
+                    count += 1
             waiting.seen = applied
-            waiting.deadline_ns = min([w.deadline_ns for w in waiting.waiters], default=NEVER_NS)
-            if not waiting.waiters:
-                del self.waiting[group]
-        self.waiting_count -= len(woken)
-        for waiter in woken:
-            waiter.reply(Woken(waiter.quiet))
+        return count + len(self._busy)
+
+    def on_deadline(self, now_ns: int) -> None:
+        """Wake the waiters whose time is over, and those of a replica that may no longer hear of changes."""
+        for due in self.timers.pop_due(now_ns):
+            if isinstance(due, _Waiter):
+                self._wake(due)
+            elif self._up_to_date(due.replica.id) is due.replica:
+                self.timers.start(due.id, now_ns + self._stale_ns, due)
+            else:
+                for waiter in [*due.all]:
+                    self._wake(waiter)
+
+    def _wake(self, waiter: _Waiter) -> None:
+        waiting = waiter.among
+        self.timers.stop(waiter.id)
+        waiting.by_keys.remove(waiter.keys, waiter)
+        del waiting.all[waiter]
+        if not waiting.all:
+            self.timers.stop(waiting.id)
+            del self._waiting[waiting.replica.id]
+        waiter.reply(Woken(waiter.quiet))
+
+
+def _may_have_changed(replica: Replica, keys: Keys, after: Version) -> bool:
+    recent = replica.store.recent
+    return after < recent.after or any(chunk.find(keys, after) for chunk in recent.chunks_after(after))
 
 
 def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Respond) -> None:

@@ -9,7 +9,8 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
 from itertools import takewhile
-from typing import NamedTuple
+from operator import itemgetter
+from typing import Generic, NamedTuple, TypeVar
 
 from bus_kv.core.disk import ChangeRow, Details
 from bus_kv.knobs import SECOND_NS
@@ -27,6 +28,10 @@ CHUNK_WRITES_MIN = 64
 """A sorted chunk with fewer writes takes more of them, and is sorted again."""
 WRITE_BYTES, BATCH_BYTES = 150, 600
 """Approximate memory of the objects, without keys and values."""
+WHOLE_KEY = 1 << 30
+"""The length at which `KeysIndex` files a single key. No key is cut by it."""
+
+Item = TypeVar("Item")
 
 
 class Keys(NamedTuple):
@@ -39,6 +44,57 @@ class Keys(NamedTuple):
     @classmethod
     def of(cls, prefix: bytes, keys: tuple[bytes, bytes | None]) -> Keys:
         return cls(keyspace_in(prefix)[1], *token_range(prefix, *keys))
+
+
+class KeysIndex(Generic[Item]):
+    """Finds the items whose keys were written, at a cost that does not depend on the number of items.
+
+    A watch has one key or a prefix. So a write costs one lookup for all single keys, and one for each length of prefix.
+    """
+
+    def __init__(self) -> None:
+        self._tables: dict[tuple[str, int], dict[bytes, dict[Item, None]]] = {}
+        """(policy, length) -> the beginning of that length which all keys of an item have -> the items."""
+
+    def add(self, keys: Keys, item: Item) -> None:
+        length, beginning = _beginning(keys)
+        self._tables.setdefault((keys.policy, length), {}).setdefault(beginning, {})[item] = None
+
+    def remove(self, keys: Keys, item: Item) -> None:
+        length, beginning = _beginning(keys)
+        table = self._tables[keys.policy, length]
+        del table[beginning][item]
+        if not table[beginning]:
+            del table[beginning]
+        if not table:
+            del self._tables[keys.policy, length]
+
+    def find(self, tokens: list[bytes]) -> list[Item]:
+        """Return the items that have one of these tokens. A range that is no prefix matches its whole keyspace."""
+        found: list[Item] = []
+        names: dict[str, list[bytes]] = {}
+        longest = max(map(len, tokens), default=0)
+        for (policy, length), table in self._tables.items():
+            if length <= longest or length == WHOLE_KEY:
+                if policy not in names:
+                    names[policy] = _without_hashes(policy, tokens)
+                written = filter(table.__contains__, map(itemgetter(slice(length)), names[policy]))
+                for beginning in dict.fromkeys(written):
+                    found += table[beginning]
+        return found
+
+
+def _beginning(keys: Keys) -> tuple[int, bytes]:
+    _, start, end = keys
+    if end == start + b"\0":
+        return WHOLE_KEY, start
+    stem = start.rstrip(b"\xff")
+    is_prefix = end <= stem[:-1] + bytes([stem[-1] + 1])
+    return (len(start), start) if is_prefix else (PREFIX_BYTES, start[:PREFIX_BYTES])
+
+
+def _without_hashes(policy: str, tokens: list[bytes]) -> list[bytes]:
+    return [t[:PREFIX_BYTES] + t[PREFIX_BYTES + HASH_BYTES :] for t in tokens] if policy == "hash" else tokens
 
 
 class Chunk:
@@ -79,17 +135,18 @@ class Chunk:
         """Return the numbers of the writes of these keys after a version, ascending."""
         policy, start, end = keys
         if policy not in self._sorted:
-            names = self.tokens
-            if policy == "hash":
-                names = [t[:PREFIX_BYTES] + t[PREFIX_BYTES + HASH_BYTES :] for t in names]
+            names = _without_hashes(policy, self.tokens)
             numbers = sorted(range(len(names)), key=names.__getitem__)
             self._sorted[policy] = [*map(names.__getitem__, numbers)], numbers
         names, numbers = self._sorted[policy]
         first = bisect_left(names, start)
-        if first == len(names) or names[first] >= end:  # the usual case for a waiter
+        if first == len(names) or names[first] >= end:  # the usual case for an idle watch
             return []
         found = sorted(numbers[first : bisect_left(names, end)])
         return found[bisect_right(found, after, key=self._version) :]
+
+    def tokens_after(self, version: Version) -> list[bytes]:
+        return self.tokens[bisect_right(range(len(self.tokens)), version, key=self._version) :]
 
     def _version(self, number: int) -> Version:
         at = bisect_right(self._firsts, number) - 1
@@ -177,3 +234,10 @@ class Recent:
     def chunks_after(self, version: Version) -> list[Chunk]:
         """Return the chunks that may have later writes, oldest first."""
         return [*takewhile(lambda chunk: chunk.last > version, reversed(self._chunks))][::-1]
+
+    def tokens_after(self, version: Version) -> list[bytes]:
+        """Return the tokens of the later writes."""
+        tokens: list[bytes] = []
+        for chunk in self.chunks_after(version):
+            tokens += chunk.tokens_after(version)
+        return tokens

@@ -39,6 +39,7 @@ from tests.bench.disks import measure_disks
 from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.hot_key import measure_hot_key
+from tests.bench.idle_watches import measure_idle_watches
 from tests.bench.integrity import measure_release, measure_scrub
 from tests.bench.machines import measure_machines
 from tests.bench.move import measure_copy, measure_moves
@@ -66,6 +67,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "transactions": (comparisons.measure_transactions, _PUT),
     "hot-key": (measure_hot_key, _PUT),
     "watchers": (measure_watchers, _PUT),
+    "idle-watches": (measure_idle_watches, _PUT),
     "sessions": (measure_sessions, _PUT),
     "bulk": (measure_bulk, _PUT),
     "move": (measure_moves, _PUT),
@@ -84,6 +86,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "regions": (measure_regions, _PUT),
 }
 """Name -> the measurement, and the workloads that it can run."""
+_READ_CPU_TIMES = ("idle", "watchers", "idle-watches", "sessions", "size", "release", "scrub", "capacity")
 
 
 async def experiment(
@@ -103,7 +106,7 @@ async def experiment(
     keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
     groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards and capacity")] = 0,
     client: Annotated[list[str], typer.Option(help="for capacity: plain, go or python; repeatable")] = [],  # noqa: B006
-    watchers: Annotated[int, typer.Option(min=1, max=5000, help="for watchers")] = 300,
+    watchers: Annotated[int, typer.Option(min=1, max=50_000, help="for watchers and idle-watches")] = 300,
     per_s: Annotated[int, typer.Option(min=0, help="for release: requests a second, in place of --callers")] = 0,
     small_keys: Annotated[int, typer.Option(min=10, help="for size")] = 100_000,
     cache_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
@@ -126,6 +129,9 @@ async def experiment(
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
     - hot-key: processes and tasks add to one key by `update` or `run`. It counts their attempts and failures.
     - watchers (Linux): puts with and without --watchers watchers.
+    - idle-watches (Linux): the time from a put until a watch has it, and from the release of a lock until the next
+      contender has it, beside --watchers idle watches and beside none. It also shows the cores that the nodes use.
+      With --nodes 4, the watches poll at the node that is no member of the group. A round takes up to a minute.
     - sessions (Linux): the cores that each process uses for --keys keys, in sessions of 50 with a TTL of 10 s.
     - bulk (Go, Node.js): --callers write to one keyspace. The loader and a bystander in each language hold a lock
       of 10 s in another, and in Python a session too. Without a load, they are refreshed with 7.5 s and 6.7 s left.
@@ -159,6 +165,7 @@ async def experiment(
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench capacity --keys 10000 --seconds 10 --rounds 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
+    - `python -m tests.bench idle-watches --watchers 10000`
     - `python -m tests.bench sessions --keys 50000 --seconds 10`
     - `python -m tests.bench bulk --callers 400 --value-bytes 200000 --seconds 15`
     - `python -m tests.bench release put --seconds 30 --warmup 0 --per-s 3000`
@@ -183,7 +190,7 @@ async def experiment(
         raise UsageError(f"capacity needs --groups 2 or more, and the clients are {', '.join(CLIENTS)}")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
-    if name in ("idle", "watchers", "sessions", "size", "release", "scrub", "capacity") and not cpu.is_available():
+    if name in _READ_CPU_TIMES and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
     if name == "compression" and not shutil.which("ss"):
         raise CommandFailed("UNSUPPORTED", "compression needs Linux and its program ss: apt-get install iproute2")

@@ -166,6 +166,13 @@ async def test_floors(tmp_path: Path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
+async def test_idle_watches(tmp_path: Path):
+    rows = await experiment(tmp_path, "idle-watches --watchers 20")
+    assert [bool(row["ratio"]) for row in rows] == [True, True, True, False, False]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nats_binary")
 async def test_idle_shards(tmp_path: Path):
     rows = await experiment(tmp_path, "idle --shards 50 --nodes 3")
     assert [row["shards"] for row in rows] == [50] * 3

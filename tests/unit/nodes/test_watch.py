@@ -1,7 +1,8 @@
-"""Parts of a watch: the oplog reader, the record of what retention has deleted, origins and subjects."""
+"""Parts of a watch: the index of waiters, the oplog reader, the record of retention, origins and subjects."""
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -9,11 +10,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hypothesis import strategies as st
 
-from bus_kv.client.watch import Watch
+from bus_kv.client.watch import WAIT_MS, Polls, Watch
 from bus_kv.core.disk import ChangesRead, Drop, Origin, Watermark
-from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange
+from bus_kv.knobs import WAIT_MS_MAX
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange, position_of
+from bus_kv.protocol.requests import prefix_end
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
+from nodes.kv.recent import Keys, KeysIndex
 from tests.support.maps import WHOLE, a_group, a_map, a_node
 from tests.support.slow import for_all
 from tests.support.state import State, Writer, puts, tokens, transfer
@@ -102,6 +106,26 @@ def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
     assert mark.origins[-1] == Origin(bounds[-2], bounds[-1], 7, (1, 5), (2, len(bounds) - 1))
 
 
+SHORT_KEYS = st.lists(st.sampled_from([b"\0", b"a", b"b", b"\xff"]), max_size=3).map(b"".join)
+
+
+@for_all(st.sampled_from(["range", "hash"]), st.lists(st.tuples(SHORT_KEYS, st.booleans())), st.lists(SHORT_KEYS))
+def test_the_index_finds_exactly_the_watches_of_the_written_keys(
+    policy: str, watches: list[tuple[bytes, bool]], written: list[bytes]
+) -> None:
+    prefix, index = tokens(b"")[0], KeysIndex[int]()
+    ranges = [(key, prefix_end(key) if is_prefix else key + b"\0") for key, is_prefix in watches]
+    keys = [Keys.of(prefix, own)._replace(policy=policy) for own in ranges]
+    for i, own in enumerate(keys):
+        index.add(own, i)
+    for i in range(0, len(keys), 3):
+        index.remove(keys[i], i)
+    found = index.find([prefix + position_of(policy, key) for key in written])
+    assert sorted(found) == [
+        i for i, own in enumerate(keys) if i % 3 and any(own.start <= prefix + key < own.end for key in written)
+    ]
+
+
 KEYS = st.lists(st.sampled_from([b".", b"a", b"%", b"2E", b"*", b">", b" ", b"\xff", b"a" * 499]), min_size=1)
 
 
@@ -119,6 +143,15 @@ def test_the_dots_of_a_key_separate_tokens() -> None:
     assert Subjects().change("orders", b".a..b.") == "bkv.change.orders.%2Ea.%2Eb%2E"
 
 
+def test_polls_wait_longer_only_while_a_client_has_thousands() -> None:
+    polls = Polls()
+    with ExitStack() as stack:
+        waits_ms = [stack.enter_context(polls.one_more()) for _ in range(4000)]
+    assert (waits_ms[999], waits_ms[1999], waits_ms[-1]) == (WAIT_MS, 2 * WAIT_MS, WAIT_MS_MAX)
+    with polls.one_more() as wait_ms:
+        assert wait_ms == WAIT_MS
+
+
 async def test_a_watch_polls_at_a_follower_unless_it_prefers_the_primary() -> None:
     async def call(_verb: str, _fields: dict[str, Any], node: str = "") -> dict[str, Any]:
         asked.append(node)
@@ -129,7 +162,7 @@ async def test_a_watch_polls_at_a_follower_unless_it_prefers_the_primary() -> No
 
     asked: list[str] = []
     for prefers_primary in (False, True):
-        watch = await Watch(call, known_map, {"keyspace": "default"}, None, None)
+        watch = await Watch(call, known_map, Polls(), {"keyspace": "default"}, None, None)
         watch.prefers_primary = prefers_primary
         await watch.fetch()
         assert asked[-1] in (["n2"] if prefers_primary else ["n1", "n3"])
