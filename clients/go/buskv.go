@@ -38,8 +38,9 @@ type KeyValue struct {
 	name      string
 	window    window
 	router    *router
-	abandoned sync.Map   // key -> *[]Option, the cancel requests that precede its next write
-	mu        sync.Mutex // guards the fields below, unsent messages and additions to abandoned
+	polls     atomic.Int64 // of watches, that wait for changes
+	abandoned sync.Map     // key -> *[]Option, the cancel requests that precede its next write
+	mu        sync.Mutex   // guards the fields below, unsent messages and additions to abandoned
 	number    uint64
 	newest    map[messageKind]*message // the newest shared message that is not done
 }
@@ -366,14 +367,25 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 				}
 			}
 			if page.Code == "" {
-				body["cursor"], body["wait_ms"] = page.Cursor, 2000
+				body["cursor"] = page.Cursor
 			}
-			if page = kv.call(ctx, "changes", body)[0]; page.Code != "" && !page.Retry {
+			if page = kv.poll(ctx, body); page.Code != "" && !page.Retry {
 				end(page.err())
 			}
 		}
 	}()
 	return w, nil
+}
+
+const pollWaitMin, pollWaitMax, pollWaitEach = 2 * time.Second, 30 * time.Second, 8 * time.Millisecond
+
+// poll waits for changes. The more polls wait, the longer each does, so that their renewals cost the nodes little.
+func (kv *KeyValue) poll(ctx context.Context, body Option) *reply {
+	wait := min(max(time.Duration(kv.polls.Add(1))*pollWaitEach, pollWaitMin), pollWaitMax)
+	defer kv.polls.Add(-1)
+	ctx, stop := context.WithTimeout(ctx, wait+8*time.Second)
+	defer stop()
+	return kv.call(ctx, "changes", merge(body, Option{"wait_ms": wait.Milliseconds()}))[0]
 }
 
 // ---- Requests. The rules J1 to J12 are in docs/invariants.md. ----
@@ -624,7 +636,8 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 	} else if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
 		tail += ".read" // a read-only user may use only this subject
 	} else if m.verb == "scan" || m.verb == "history" || m.verb == "changes" {
-		timeout += 2 * time.Second
+		waitMs, _ := body["wait_ms"].(int64)
+		timeout += max(2*time.Second, time.Duration(waitMs)*time.Millisecond)
 	}
 	data, err := encoder.Marshal(body)
 	if err != nil {

@@ -74,6 +74,7 @@ const FINAL = [
 ];
 const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE", purge: "PURGE" };
 const [BULK_BYTES, WINDOW_BYTES] = [16 << 10, 4 << 20];
+const [POLL_MS_MIN, POLL_MS_MAX, POLL_MS_EACH] = [2000, 30_000, 8];
 const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 
 /** A failure with a code of docs/reference/errors.md. `definite` means that nothing was or will be written. */
@@ -126,6 +127,8 @@ export class KV {
   /** By the kind of their messages, and the group that they are sent to. */
   #queues = new Map<string, SendQueue>();
   #window = new SendWindow();
+  /** The polls of watches that wait for changes. */
+  #polls = { count: 0 };
   /** By key, the cancel requests that precede its next write (J6). */
   #abandoned = new Map<string, Fields[]>();
 
@@ -325,6 +328,7 @@ export class KV {
 
     while (!hasValues && !received.length) checked([await poll(0)]);
     let isCurrent = hasValues && !hasInitial;
+    const polls = this.#polls;
     async function* changes() {
       for (let failure: KvError | undefined; !stopped.signal.aborted;) {
         // An entry waits until a reply shows whether it is the last initial value.
@@ -334,7 +338,9 @@ export class KV {
           yield entry;
         }
         if (failure) throw failure;
-        const page = await poll(2000, 10_000);
+        // The more polls wait, the longer each does, so that their renewals cost the nodes little.
+        const waitMs = Math.min(Math.max(++polls.count * POLL_MS_EACH, POLL_MS_MIN), POLL_MS_MAX);
+        const page = await poll(waitMs, waitMs + 8000).finally(() => polls.count--);
         if (page.code && !page.retry) failure = new KvError(page);
       }
     }
@@ -450,8 +456,9 @@ export class KV {
     const onlyReads = !isWrite && (verb === "batch" || verb === "txn");
     const scope = body.keyspace ? "" : `.${this.keyspace}${onlyReads ? ".read" : ""}`;
     for (let tries = 0, inDoubt = false; waiters.some((w) => !w.isDone); tries++) {
+      const timeout = (tries ? 2000 : 1000) + Math.max((body.wait_ms ?? 0) - POLL_MS_MIN, 0);
       const request = (prefix: string, data: Uint8Array) =>
-        this.#request(verb, `${prefix}.${verb}${scope}`, data, isWrite, tries ? 2000 : 1000);
+        this.#request(verb, `${prefix}.${verb}${scope}`, data, isWrite, timeout);
       const attempt = (data: Uint8Array, to?: Route) => this.#attempt(request, data, to);
       const reply = await whole(await attempt(data, tries ? undefined : route), attempt);
       const results: Fields[] = (verb === "batch" && reply.results) || waiters.map(() => reply);

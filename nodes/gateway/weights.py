@@ -42,7 +42,7 @@ HOLD_NS = 5 * SECOND_NS
 RATIO = 16
 """Requests for a primary per request for another node, also a frozen one. It gives the primary nine in ten. More does
 not pay: a NATS server scans the whole queue group for each request that it gets from another server."""
-RELAY_WEIGHT = int(__import__("os").environ.get("W", 256))
+RELAY_WEIGHT = 256
 """The weight of a relay node. The other nodes then get less than one request in a hundred. Each of those travels alone,
 and costs its primary as much as fifty others."""
 ROOM = 16_384
@@ -211,7 +211,13 @@ class Weights(TimedComponent):
     def _usual(self) -> dict[str, float]:
         own, nodes = self._node.config.id, self._node.map.nodes.values()
         if own in self.prober.relay_nodes:
-            return {subject: RELAY_WEIGHT for subject, sample in self._samples.items() if sample.primary == ""}
+            # The first relay node that decides leaves the others few requests to sample. So they follow it.
+            peers = [peer for id, peer in self.prober.peers.items() if id in self.prober.relay_nodes]
+            return {
+                subject: RELAY_WEIGHT
+                for subject, sample in self._samples.items()
+                if sample.primary == "" or (sample.primary is None and any([subject in p.weights for p in peers]))
+            }
         if own not in self._primaries:
             return {}
         others = sum([known.state is not NodeState.DOWN for known in nodes]) - 1

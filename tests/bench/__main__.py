@@ -104,7 +104,7 @@ async def experiment(
     rounds: Annotated[int, typer.Option(min=1, max=100, help="rounds per comparison")] = 5,
     shards: Annotated[list[int], typer.Option(min=1, max=5000, help="for shards and idle; repeatable")] = [],  # noqa: B006
     keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
-    groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards and capacity")] = 0,
+    groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards, capacity and failover")] = 0,
     client: Annotated[list[str], typer.Option(help="for capacity: plain, go or python; repeatable")] = [],  # noqa: B006
     watchers: Annotated[int, typer.Option(min=1, max=50_000, help="for watchers and idle-watches")] = 300,
     per_s: Annotated[int, typer.Option(min=0, help="for release: requests a second, in place of --callers")] = 0,
@@ -147,7 +147,8 @@ async def experiment(
     - release (Linux, Go): the CPU time of all nodes per put and per get from disk, against the last release.
     - scrub (Linux): the p99 of puts during `bus-kv scrub`, and without. Scrubs follow each other for --seconds.
     - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
-      an acknowledgement, and the share of the later puts that get one.
+      an acknowledgement, the share of the later puts that get one, and the number of puts without. With --groups,
+      the other groups go on acknowledging, so only that number tells the outage.
     - disks (Linux, FUSE): the longest pause of eight Python callers when the primary's disk hangs or takes 2 s per
       fsync, and when the primary is killed just as a follower returns. The last counts from the follower's connection.
     - machines: one of three machines is killed or frozen, with its NATS server, node and coordinator. A Python client

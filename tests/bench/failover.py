@@ -8,6 +8,7 @@ from itertools import pairwise
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from bus_kv.protocol.codec import encode_json
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.subjects import Subjects
 from tests.bench.rounds import Spread, private_cluster
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from tests.bench import Rows
     from tests.bench.rounds import Experiment
 
-_INTERVAL_S = 0.01
+_INTERVAL_S, _KEYSPACE = 0.01, "spread"
 _TIMEOUT_S = 2.0
 """Longer than a node takes to reply."""
 _OUTAGE_S = 1.5
@@ -32,23 +33,25 @@ async def measure_failovers(plan: Experiment, setup: Setup) -> Rows:
         rounds = []
         for i in range(plan.rounds):
             setup.note(f"{fault}, round {i + 1}")
-            async with private_cluster(setup.folder / f"{fault}-{i}", setup.nodes) as (cluster, db):
-                (group,) = (await db.map()).groups
-                rounds.append(await _round(plan, cluster, group.primary, fault))
-        gaps_s, answered = map(Spread.of, zip(*rounds, strict=True))
-        rows.append({"fault": fault, "longest gap, s": gaps_s, "later puts acknowledged": answered})
+            knobs = {"groups": plan.groups or 1}
+            async with private_cluster(setup.folder / f"{fault}-{i}", setup.nodes, knobs) as (cluster, db):
+                await db.create_keyspace(_KEYSPACE, policy="hash", shards=plan.groups or 1)
+                rounds.append(await _round(plan, cluster, (await db.map()).groups[0].primary, fault))
+        gaps_s, answered, lost = map(Spread.of, zip(*rounds, strict=True))
+        rows.append({"fault": fault, "longest gap, s": gaps_s, "later puts acknowledged": answered, "puts lost": lost})
     return rows
 
 
-async def _round(plan: Experiment, cluster: LocalCluster, primary: str, fault: str) -> tuple[float, float]:
-    """Return the longest time without an acknowledgement, and the share of the puts after it that got one."""
+async def _round(plan: Experiment, cluster: LocalCluster, primary: str, fault: str) -> tuple[float, float, int]:
+    """Return the longest time without an acknowledgement, the share of the later puts with one, and all without."""
     bus, subject = NatsBus(cluster.connection), Subjects(cluster.connection.root).verb("put")
     sent_s: list[float] = []
     acknowledged_s: dict[int, float] = {}
 
     async def put(number: int) -> None:
         with suppress(BusError):
-            if b'"code"' not in await bus.request(subject, b'{"key":"k%d","value":"v"}' % number, _TIMEOUT_S):
+            body = encode_json({"keyspace": _KEYSPACE, "key": f"k{number}", "value": "v"})
+            if b'"code"' not in await bus.request(subject, body, _TIMEOUT_S):
                 acknowledged_s[number] = monotonic()
 
     async def put_for(seconds: float) -> None:
@@ -74,4 +77,4 @@ async def _round(plan: Experiment, cluster: LocalCluster, primary: str, fault: s
     times_s = sorted([fault_s, *[at_s for at_s in acknowledged_s.values() if at_s > fault_s], sent_s[-1]])
     gap_s, end_s = max((end - start, end) for start, end in pairwise(times_s))
     later = [number in acknowledged_s for number, at_s in enumerate(sent_s) if at_s >= end_s]
-    return gap_s, sum(later) / max(len(later), 1)
+    return gap_s, sum(later) / max(len(later), 1), len(sent_s) - len(acknowledged_s)

@@ -98,6 +98,25 @@ def test_bulk_writes_and_gets_at_one_stay_with_the_node_that_got_them(spread: Sp
     assert spread.share_of_primaries(spread.load(120, **fields)) < 0.9
 
 
+def test_one_follower_of_each_group_gets_the_requests_for_several_primaries(spread: Spread) -> None:
+    spread.load(700)
+    groups = [{member.node for member in group.members} for group in spread.cluster.map().groups.values()]
+    assert [len(members & spread.weights.keys()) for members in groups] == [1, 1]
+    assert not spread.weights.keys() & {*spread.primaries}
+    assert spread.suspicions == []
+
+
+@pytest.mark.slow
+def test_a_frozen_relay_node_is_noticed_and_outweighed() -> None:
+    spread = Spread()
+    spread.load(1000)
+    frozen, frozen_ns = next(iter(spread.weights)), spread.world.now_ns
+    spread.cluster.peers[frozen].pause(HOUR_NS)
+    spread.load(3000)
+    spread.rest(1000)
+    assert len([ms for ms in spread.unanswered_ms(frozen_ns) if ms > 1500]) < 0.1 * 1500 / EVERY_MS
+
+
 @pytest.mark.slow
 def test_a_crash_costs_only_the_requests_that_the_primary_had() -> None:
     spread = Spread()
