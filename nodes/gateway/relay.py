@@ -61,12 +61,14 @@ _key, _keyspace, _level = map(attrgetter, _Head.__struct_fields__)
 
 
 @dataclass(slots=True)
-class _Unconfirmed:
-    """The envelopes for one primary that NATS may still return as undelivered."""
+class _Link:
+    """What a node knows about its envelopes for one primary."""
 
-    envelopes: dict[int, tuple[Calls, int]] = field(default_factory=dict)
-    """Correlation -> the requests and their bytes, oldest first."""
-    bytes: int = 0
+    is_open: bool = False
+    """Whether the primary has confirmed an envelope, and NATS has returned or forbidden none since."""
+    unconfirmed: dict[int, tuple[Calls, int]] = field(default_factory=dict)
+    """Correlation -> the requests and their bytes, oldest first. NATS may still return them as undelivered."""
+    unconfirmed_bytes: int = 0
     asked_ns: int = 0
     """Time of the last request for a confirmation."""
 
@@ -77,7 +79,7 @@ class Relay(TimedComponent):
     def __init__(self, node: Context, effects: Effects, replicas: Replicas, gateway: Gateway, beats: Beats) -> None:
         super().__init__(node)
         self._effects, self._replicas, self._gateway, self._beats = effects, replicas, gateway, beats
-        self._unconfirmed: defaultdict[str, _Unconfirmed] = defaultdict(_Unconfirmed)
+        self._links: defaultdict[str, _Link] = defaultdict(_Link)
         self._asked: dict[int, str] = {}
         """Correlation -> node, for the envelopes and the requests for a confirmation."""
 
@@ -101,10 +103,8 @@ class Relay(TimedComponent):
             positions[own if i in staying else primary].append(i)
         kept: list[int] = []
         for primary, chosen in positions.items():
-            if primary in ("", own) or not self._is_trusted(primary):
+            if primary in ("", own) or not self._try_to_relay(primary, calls.select(chosen)):
                 kept += chosen
-            else:
-                self._send(primary, calls.select(chosen))
         if kept:
             self._gateway.accept(calls.select(sorted(kept)), node.now_ns)
         return primaries
@@ -126,30 +126,33 @@ class Relay(TimedComponent):
                         found.append(i)
         return {*found}
 
-    def _is_trusted(self, primary: str) -> bool:
-        """The reply to a forwarded batch counts too. So forwarding finds out when a node may relay again."""
-        is_recent = self._node.now_ns < self._gateway.peers[primary].replied_ns + TRUST_NS
-        may_reply = primary in self._beats and not self._beats[primary].forbidden
-        return is_recent and may_reply and self._unconfirmed[primary].bytes < UNCONFIRMED_BYTES_MAX
-
-    def _send(self, primary: str, calls: Calls) -> None:
-        node, count, replies = self._node, len(calls.bodies), b" ".join(calls.replies)
-        size = sum(map(len, calls.bodies)) + count * BODY_BYTES + len(replies) + ENVELOPE_BYTES
+    def _try_to_relay(self, primary: str, calls: Calls) -> bool:
+        """Relay the requests if the primary is known to answer, and may answer their callers."""
+        node, link, beat = self._node, self._links[primary], self._beats.get(primary)
+        # The reply to a forwarded batch counts too. So forwarding finds out when a node may relay again.
+        is_recent = node.now_ns < self._gateway.peers[primary].replied_ns + TRUST_NS
+        if not is_recent or beat is None or beat.forbidden or node.config.forbidden():
+            return False
         # Only the NATS server that got a request from another cluster can route its reply.
-        if size <= node.sizes.message and node.config.subjects.are_inboxes(replies) and b"_GR_." not in replies:
-            body = encode_envelope(Envelope(calls.verb, calls.scope, replies, calls.bodies))
-            unconfirmed = self._unconfirmed[primary]
-            unconfirmed.envelopes[self._ask(primary, body)] = calls, size
-            unconfirmed.bytes += size
-            if node.now_ns >= unconfirmed.asked_ns + CONFIRM_NS:  # in the same write, so that it wakes no node
-                unconfirmed.asked_ns = node.now_ns
-                self._ask(primary, b"")
-                self.timers.start(primary, node.now_ns + node.answer_within_ns, partial(self._forget, primary))
-        elif count > 1:
-            self._send(primary, calls.cut(0, count // 2))
-            self._send(primary, calls.cut(count // 2, count))
-        else:
-            self._gateway.accept(calls, node.now_ns)
+        can_reply = node.config.subjects.are_inboxes(replies := b" ".join(calls.replies)) and b"_GR_." not in replies
+        if is_relayed := link.is_open and can_reply and link.unconfirmed_bytes < UNCONFIRMED_BYTES_MAX:
+            self._send(primary, calls, replies)
+        if node.now_ns >= link.asked_ns + CONFIRM_NS:  # in the same write as the envelope, so that it wakes no node
+            link.asked_ns = node.now_ns
+            self._ask(primary, b"")
+            self.timers.start(primary, node.now_ns + node.answer_within_ns, partial(self._forget, primary))
+        return is_relayed
+
+    def _send(self, primary: str, calls: Calls, replies: bytes) -> None:
+        count, link = len(calls.bodies), self._links[primary]
+        size = sum(map(len, calls.bodies)) + count * BODY_BYTES + len(replies) + ENVELOPE_BYTES
+        if size > self._node.sizes.message and count > 1:  # one always fits, because it is no bulk write
+            for half in (calls.cut(0, count // 2), calls.cut(count // 2, count)):
+                self._send(primary, half, b" ".join(half.replies))
+            return
+        body = encode_envelope(Envelope(calls.verb, calls.scope, replies, calls.bodies))
+        link.unconfirmed[self._ask(primary, body)] = calls, size
+        link.unconfirmed_bytes += size
 
     def _ask(self, primary: str, body: bytes) -> int:
         correlation = self._effects.next_correlation()
@@ -170,26 +173,25 @@ class Relay(TimedComponent):
         """Handle a confirmation, or an envelope that nobody has got. Return False if the reply is to neither."""
         if (primary := self._asked.pop(event.correlation, None)) is None:
             return False
-        peer, unconfirmed = self._gateway.peers[primary], self._unconfirmed[primary]
-        if event.body == b"":
-            peer.replied_ns = self._node.now_ns
+        link = self._links[primary]
+        link.is_open = event.body == b""
+        if link.is_open:
+            self._gateway.peers[primary].replied_ns = self._node.now_ns
             self._forget(primary, event.correlation)
-            return True
-        peer.replied_ns = 0
-        if event.correlation in unconfirmed.envelopes:
-            calls, size = unconfirmed.envelopes.pop(event.correlation)
-            unconfirmed.bytes -= size
+        elif event.correlation in link.unconfirmed:
+            calls, size = link.unconfirmed.pop(event.correlation)
+            link.unconfirmed_bytes -= size
             if event.body is None:  # "no responders": the primary has crashed, or is shutting down
                 self._gateway.accept(calls, self._node.now_ns)
         return True
 
     def _forget(self, primary: str, last: int = COUNT_MAX) -> None:
         """Drop the envelopes up to a correlation. NATS has delivered them, or has lost them."""
-        unconfirmed = self._unconfirmed[primary]
+        link = self._links[primary]
         for correlation in [*takewhile(last.__ge__, self._asked)]:
             if self._asked[correlation] == primary:
                 del self._asked[correlation]
-                unconfirmed.bytes -= unconfirmed.envelopes.pop(correlation, (None, 0))[1]
+                link.unconfirmed_bytes -= link.unconfirmed.pop(correlation, (None, 0))[1]
 
 
 def _primary_of(group: Group) -> str:

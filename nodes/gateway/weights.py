@@ -229,10 +229,10 @@ class Weights(TimedComponent):
         """Return this node's part of the weights that leave frozen nodes one request in RATIO."""
         map, own, weights = self._node.map, self._node.config.id, dict[str, float]()
         up = [id for id, known in map.nodes.items() if known.state is NodeState.UP]
-        if own in (takers := [*self.prober.relay_nodes] or self._primaries or up):
+        if own in (sharing := [*self.prober.relay_nodes] or self._primaries or up):
             announced = [subject for peer in frozen for subject in peer.weights if self._is_known(subject)]
             for subject in [*[subject for subject in SUBJECTS if subject in self._active], *announced]:
-                weights[subject] = RATIO * sum([1 + peer.weights.get(subject, 0) for peer in frozen]) / len(takers)
+                weights[subject] = RATIO * sum([1 + peer.weights.get(subject, 0) for peer in frozen]) / len(sharing)
         if map.format >= RELAY_FORMAT and DIRECT in self._active:
             for id in [id for peer in frozen for id in peer.groups]:
                 if id in map.groups and map.groups[id].primary == own:

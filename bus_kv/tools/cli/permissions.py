@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.subjects import Subjects, in_keyspace, is_id, keyspace_inbox
@@ -166,6 +167,8 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             keyspace_inbox(options.inbox_prefix, ">"),
             *callers,
             subjects.node_request("*"),
+            # Nodes of 0.3.0 relay on these subjects, and the permissions are renewed before an upgrade.
+            *[subjects.verb(verb, "*") + end for verb in KEY_VERBS for end in ("", ".>")],
             subjects.shard_read("*"),
             subjects.group_replicate("*"),
             subjects.node_inbox("*"),
