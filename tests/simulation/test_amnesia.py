@@ -49,7 +49,12 @@ def ask(story: Story | Move, node: Process, verb: str, **fields: Any) -> dict[st
     """Send a plain request to one node."""
     replies: list[dict[str, Any]] = []
     node.tap = lambda message: replies.append(json.loads(message.body)) if message.subject.endswith(".0.7") else None
-    node.receive(node.life, Received("verb", verb, json.dumps(fields).encode(), f"_INBOX.{story.client.name}.0.7"))
+    node.receive(
+        node.life,
+        Received(
+            "verb", story.cluster.subjects.verb(verb), json.dumps(fields).encode(), f"_INBOX.{story.client.name}.0.7"
+        ),
+    )
     story.world.run_until(story.world.now_ns + 10 * SECOND_NS, done=lambda: bool(replies))
     return replies[0]
 

@@ -51,7 +51,7 @@ def count_calls(verb: str) -> Counter[CodeType]:
     try:
         for number in range(2 * REQUESTS):
             sys.setprofile(profile if number >= REQUESTS else None)
-            primary.receive(primary.life, Received("verb", verb, BODIES[verb], reply))
+            primary.receive(primary.life, Received("verb", stage.cluster.subjects.verb(verb), BODIES[verb], reply))
             world.at(world.now_ns + PAUSE_NS, lambda: None)
             world.run_until(world.now_ns + PAUSE_NS)
     finally:

@@ -57,7 +57,10 @@ def test_the_callers_of_a_large_batch_share_the_next_entry(first: int, again: in
 
     def put(count: int) -> None:
         for _ in range(count):
-            primary.receive(primary.life, Received("verb", "put", b'{"key":"a","value":"payload"}', reply))
+            primary.receive(
+                primary.life,
+                Received("verb", move.cluster.subjects.verb("put"), b'{"key":"a","value":"payload"}', reply),
+            )
 
     put(first)
     world.run_until(world.now_ns + 100 * MILLISECOND_NS, lambda: len(replied_ns) == first)

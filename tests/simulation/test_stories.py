@@ -103,7 +103,7 @@ def test_a_forward_that_is_lost_just_before_a_new_epoch_is_sent_again() -> None:
     reply = f"_INBOX.n3.{gateway.life}.0"
     gateway.tap = note
     primary.cut_in = True
-    put = Received("verb", "put", b'{"key":"a","value":"1"}', reply)
+    put = Received("verb", cluster.subjects.verb("put"), b'{"key":"a","value":"1"}', reply)
     gateway.receive(gateway.life, put)
     sent_ns = world.now_ns
     world.run_until(sent_ns + 20 * MILLISECOND_NS, done=lambda: False)
