@@ -18,7 +18,7 @@ from bus_kv.core.effects import Effects
 from bus_kv.core.loads import Loads
 from bus_kv.core.machine import Calls, Event, Halt, Publish, Ready, Received, Subscribe
 from bus_kv.core.node_calls import NodeCalls
-from bus_kv.core.timers import Timers
+from bus_kv.core.timers import NEVER_NS, Timers
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
@@ -382,7 +382,8 @@ class NodeMachine(Context):
     def next_deadline_ns(self) -> int:
         if self.replicas.dirty:
             self.replicas.note_deadlines(self.replicas.dirty.values())
-        watches_ns = self._watches.next_work_ns()
+        is_watched = self._watches.clients or self._watches.feeds.timers.next_ns < NEVER_NS
+        watches_ns = self._watches.next_work_ns() if is_watched else NEVER_NS
         if self.gateway.dirty or self.gateway.outbox:  # deferred work has caused a retry
             return self.now_ns
         return min(watches_ns, self.replicas.next_ns, *map(_next_ns, self._timers))

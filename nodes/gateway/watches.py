@@ -156,13 +156,15 @@ class Watches:
         """Oldest first."""
         self.timers = Timers[_Poll]()
         self._avoid_until_ns: dict[str, int] = {}
-        self._tick_ns = self._last_id = self._clients = 0
+        self.clients = 0
+        """The requests that await the reply of a poll."""
+        self._tick_ns = self._last_id = 0
 
     def start(self, request: ChangesRequest, reply_to: ReplyTo) -> None:
         """Begin a poll, or join an equal one."""
         node, poll = self._node, self._polls.get(request)
         try:
-            if self._clients >= node.knobs.polls_max:
+            if self.clients >= node.knobs.polls_max:
                 raise Overloaded("this node has too many watchers; send it again")
             # A new watch must begin after its request has arrived (W4), so it never joins another.
             if poll is None or request.cursor is None:
@@ -175,7 +177,7 @@ class Watches:
         except BusKVError as error:
             self._requests.send(reply_to, error)
             return
-        self._clients += 1
+        self.clients += 1
         poll.clients.append(reply_to)
 
     def _end_ns(self, wait_ns: int, poll_id: int) -> int:
@@ -431,7 +433,7 @@ class Watches:
         """Send the same reply to all clients of the poll. It is encoded once per codec."""
         clients, poll.clients, poll.sources = poll.clients, [], []
         poll.leave_waits()
-        self._clients -= len(clients)
+        self.clients -= len(clients)
         self.timers.stop(poll.id)
         if self._polls.get(poll.request) is poll:
             del self._polls[poll.request]
