@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.client.session import Session
+from bus_kv.core.machine import ENVELOPES
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import decode_body, encode_json
 from nodes.node import NodeMachine
@@ -128,7 +129,8 @@ class Move(Stage):
         self.first = self.request("put", **FIRST)["version"]
 
     def _filter(self, sender: str, process: Process, life: int, event: Any) -> None:
-        if not (self.is_lost and event.body and self.is_lost(process.name, decode_body(event.body)[1])):
+        has_fields = event.body and getattr(event, "channel", "") != ENVELOPES
+        if not (self.is_lost and has_fields and self.is_lost(process.name, decode_body(event.body)[1])):
             self._deliver(sender, process, life, event)
 
     def order(self, group: str = "g2", shard: str = "s2") -> None:

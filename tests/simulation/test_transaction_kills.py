@@ -48,7 +48,7 @@ def kill_at(stage: Stage, role: str, step: int) -> bool:
         return False
 
     if role == "client":
-        stage.client = stage.cluster.start_client(f"{value} after", stage._done)
+        stage.client = stage.cluster.start_client(f"after-{step}", stage._done)
         replied = []
     else:
         replied = [stage.request("txn", **fields), stage.outcomes.get(first)]
