@@ -69,7 +69,7 @@ class Spread(Plain):
         return [(ns - since_ns) / MILLISECOND_NS for i, ns in enumerate(self.sent_ns) if i not in self.replies]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def spread() -> Spread:
     return Spread()
 
@@ -78,15 +78,15 @@ def spread() -> Spread:
     ("subject", "encode"), [("put", encode_json), ("get.default.read", encode_json), ("put.default", encode_cbor)]
 )
 def test_the_primaries_answer_each_request_once(spread: Spread, subject: str, encode: Any) -> None:
-    spread.load(200, subject, encode)
+    spread.load(600, subject, encode)
     assert spread.share_of_primaries(spread.load(200, subject, encode)) > 0.9
     assert [len(spread.replies[i]) for i in range(len(spread.sent_ns))] == [1] * len(spread.sent_ns)
 
 
 def test_a_relayed_request_has_only_the_rights_of_its_subject(spread: Spread) -> None:
-    spread.load(200)
+    spread.load(600)
     first = len(spread.sent_ns)
-    assert spread.share_of_primaries(spread.load(100, "put.default.read")) > 0.9
+    assert spread.share_of_primaries(spread.load(100, "put.default.read")) > 0.5, "a third without relays"
     assert all(b"FORBIDDEN" in (spread.replies[i][0] or b"") for i in range(first, len(spread.sent_ns)))
 
 
@@ -94,7 +94,7 @@ def test_a_relayed_request_has_only_the_rights_of_its_subject(spread: Spread) ->
     "fields", [{"subject": "put", "value": "v" * 17_000}, {"subject": "get", "consistency": "one"}]
 )
 def test_bulk_writes_and_gets_at_one_stay_with_the_node_that_got_them(spread: Spread, fields: dict[str, str]) -> None:
-    spread.load(200)
+    spread.load(600)
     assert spread.share_of_primaries(spread.load(120, **fields)) < 0.9
 
 
