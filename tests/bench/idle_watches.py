@@ -17,9 +17,10 @@ import bus_kv
 from bus_kv.client.watch import RENEWAL_MS
 from bus_kv.knobs import WAIT_MS_MAX
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
-from bus_kv.runtime.process import OK, add_connection, connection_of, run_process, unless_stopped
+from bus_kv.runtime.process import add_connection, connection_of
 from bus_kv.tools.bench import cpu
 from tests.bench.rounds import Spread, private_cluster
+from tests.bench.watch import run_until_stopped
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -141,11 +142,7 @@ def main() -> int:
                     tasks.create_task(_watch_at(arguments.node, watch).__anext__())
             await db.put(_READY, "")
 
-    async def until_stopped(stop: asyncio.Event) -> int:
-        await unless_stopped(watch_all(), stop)
-        return OK
-
-    return run_process(until_stopped)
+    return run_until_stopped(watch_all)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ import argparse
 import asyncio
 import os
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
@@ -20,6 +20,8 @@ from bus_kv.tools.bench.workloads import Workload, load, run
 from tests.bench.rounds import P50, RATE, Spread, compare, in_turn, private_cluster
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
     from bus_kv.client.client import Client
     from bus_kv.client.watch import Watch
     from bus_kv.local.cluster import LocalCluster
@@ -131,8 +133,14 @@ def main() -> int:
             await db.put(_READY, "")
             await asyncio.gather(*map(follow, watches))
 
+    return run_until_stopped(watch_all)
+
+
+def run_until_stopped(work: Callable[[], Coroutine[Any, Any, None]]) -> int:
+    """Run a process of watchers until it gets a signal. Return its exit code."""
+
     async def until_stopped(stop: asyncio.Event) -> int:
-        await unless_stopped(watch_all(), stop)
+        await unless_stopped(work(), stop)
         return OK
 
     return run_process(until_stopped)
