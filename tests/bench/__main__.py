@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import shutil
 import sys
 from dataclasses import replace
@@ -28,7 +30,7 @@ from bus_kv.tools.cli.bench import (
     Warmup,
     set_up,
 )
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_errors
 from tests.bench import Rows, comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.backup_sql import measure_backup_sql
@@ -43,11 +45,13 @@ from tests.bench.idle_watches import measure_idle_watches
 from tests.bench.integrity import measure_release, measure_scrub
 from tests.bench.machines import measure_machines
 from tests.bench.move import measure_copy, measure_moves
+from tests.bench.pages import DISPLAYS, Machine, SavedRun
 from tests.bench.regions import measure_regions
 from tests.bench.rounds import Experiment
 from tests.bench.sessions import measure_sessions
 from tests.bench.size import measure_size
 from tests.bench.sql import measure_sql
+from tests.bench.steady import measure_steady
 from tests.bench.under_load import measure_clients, measure_overload
 from tests.bench.watch import measure_watchers
 
@@ -60,6 +64,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "floors": (measure_floors, WORKLOADS),
     "flush": (comparisons.measure_flush, WORKLOADS),
     "overload": (measure_overload, _PUT_GET),
+    "steady": (measure_steady, _PUT_GET),
     "clients": (measure_clients, _PUT_GET),
     "shards": (comparisons.measure_shards, _PUT_GET),
     "idle": (comparisons.measure_idle, _PUT),
@@ -107,10 +112,11 @@ async def experiment(
     groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards, capacity and failover")] = 0,
     client: Annotated[list[str], typer.Option(help="for capacity: plain, go or python; repeatable")] = [],  # noqa: B006
     watchers: Annotated[int, typer.Option(min=1, max=50_000, help="for watchers and idle-watches")] = 300,
-    per_s: Annotated[int, typer.Option(min=0, help="for release: requests a second, in place of --callers")] = 0,
+    per_s: Annotated[list[int], typer.Option(min=1, help="calls a second: for release; repeatable for steady")] = [],  # noqa: B006
     small_keys: Annotated[int, typer.Option(min=10, help="for size")] = 100_000,
     cache_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
     memory_mb: Annotated[int, typer.Option(min=0, help="for size; 0 is the default")] = 0,
+    out: Annotated[Path, typer.Option(help="for steady and capacity: where to save the run")] = Path("build/bench"),
 ) -> None:
     """Run one experiment in a private cluster. Comparisons alternate between their sides, and show medians (min–max).
 
@@ -119,6 +125,9 @@ async def experiment(
     - flush: a node that flushes, and one that never does.
     - overload (Linux, Go): plain requests at four times the capacity, sent without waiting for replies. It counts the
       replies by kind, the requests without one, and the groups that got a new epoch.
+    - steady (Linux, Go): independent calls at fixed mean rates (--per-s; default: 200, 500, 1,000 and 3,000), half puts
+      and half gets, timed from when they were due. It compares plain requests with JetStream KV, with and without
+      fsync, and with the newest etcd on PATH. "late" is the part of a latency that the generator has caused.
     - clients (Linux, Go): the clients for Go and Node.js with their batching, and with one request per call.
     - shards: --shards, --keyspaces and --groups, each against one. Shards are measured twice: created with a hash
       keyspace, and split from the single shard of a range keyspace.
@@ -158,11 +167,12 @@ async def experiment(
     - regions: the files of deploy/regions, with round trips of 30, 60 and 80 ms. It shows the latencies in each region,
       and the pauses when links stall, are slow or are cut. A round takes about five minutes.
 
-    `make bench` compares bus_kv with other stores.
+    `make bench` compares bus_kv with other stores. steady and capacity also write their rows and a plot to --out.
 
     Examples:
 
     - `python -m tests.bench overload --rounds 3 --keys 10000`
+    - `python -m tests.bench steady --keys 10000 --seconds 8 --rounds 3`
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench capacity --keys 10000 --seconds 10 --rounds 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
@@ -185,16 +195,21 @@ async def experiment(
         raise UsageError("shards needs --shards, --keyspaces or --groups")
     if name == "idle" and (len(shards) != 1 or nodes < 3):
         raise UsageError("idle needs --shards once, and --nodes 3 or more, because it kills a node")
-    if name in ("overload", "clients") and distribution is not Distribution.UNIFORM:
+    if name in ("overload", "steady", "clients") and distribution is not Distribution.UNIFORM:
         raise UsageError(f"{name} picks keys uniformly: omit --distribution")
     if not {*client} <= {*CLIENTS} or (name == "capacity" and groups == 1):
         raise UsageError(f"capacity needs --groups 2 or more, and the clients are {', '.join(CLIENTS)}")
+    if name == "release" and len(per_s) > 1:
+        raise UsageError("release takes --per-s once, in place of --callers")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
     if name in _READ_CPU_TIMES and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
     if name == "compression" and not shutil.which("ss"):
         raise CommandFailed("UNSUPPORTED", "compression needs Linux and its program ss: apt-get install iproute2")
+    if name in DISPLAYS:
+        with file_errors(f"--out {out} cannot be written"):
+            out.mkdir(parents=True, exist_ok=True)
 
     workloads = possible if workload is Workload.ALL else [workload]
     timing = Timing(warmup, seconds)
@@ -208,6 +223,14 @@ async def experiment(
         rows = await measure(plan, setup)
     call.out.document({"plan": plan, "rows": rows})
     call.out.table([*rows[0]], [[*row.values()] for row in rows])
+    if name in DISPLAYS:
+        SavedRun(name, _command(), await Machine.here(), rows).write(out)
+        call.out.note(f"wrote {name}.json and {name}.svg to {out}")
+
+
+def _command() -> str:
+    """Return the command of this run, without the folders of this machine."""
+    return re.sub(r" '?--(data|out)[= ]('[^']*'|\S+)", "", f"python -m tests.bench {shlex.join(sys.argv[1:])}")
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from bus_kv.local.cluster import ClusterError
 from bus_kv.tools.bench.cpu import cpu_s
 from bus_kv.tools.bench.measure import Timing, run_callers
 from bus_kv.tools.bench.workloads import Workload
+from tests.bench.plots import Bar, BarPanel, bar_plot
 from tests.bench.rounds import Spread, load_into, private_cluster, until_idle
 from tests.bench.stores import FLUSH_DUE_S, build_generator, output_of
 
@@ -118,3 +119,20 @@ async def _generate(cluster: LocalCluster, plan: Experiment, generator: Path, **
     if job["verb"] != "fill" and not result["succeeded"]:
         raise ClusterError(f"no call has succeeded: {result['failed']}")
     return result["succeeded"], sum(result["failed"].values())
+
+
+def plot(rows: Rows) -> str:
+    """Return an SVG with the CPU time of the busiest node and of all nodes, for each workload."""
+    panels = []
+    for who, column, ratio in [("busiest node", "busiest, µs", "capacity"), ("all nodes", "all, µs", "CPU")]:
+        for workload in dict.fromkeys(row["workload"] for row in rows):
+            bars = []
+            for row in (row for row in rows if row["workload"] == workload):
+                is_large = row["nodes"] > GROUP_NODES
+                remark = f" ({ratio} × {row[f'x {ratio}'].median:.1f})" if is_large else ""
+                bars.append(Bar(f"{row['client']}, {row['nodes']} nodes", row[column], is_large, remark))
+            panels.append(BarPanel(f"{who}, µs of CPU per {workload}", "shorter is better", bars))
+    note = (
+        "The capacity is computed. It assumes a core for each node, and that NATS, the network and the disks keep up."
+    )
+    return bar_plot("The CPU time per request against the number of nodes", panels, note)

@@ -54,7 +54,7 @@ async def measure_release(plan: Experiment, setup: Setup) -> Rows:
             for i in range(plan.rounds):
                 setup.note(f"round {i + 1} of {plan.rounds}: {workload}s")
                 both = (old, new) if i % 2 else (new, old)
-                loads = [stores.measure(store, workload, plan.callers, plan.timing, i, plan.per_s) for store in both]
+                loads = [stores.measure(store, workload, plan.callers, plan.timing, i, *plan.per_s) for store in both]
                 for store, load in zip(both, await asyncio.gather(*loads), strict=True):
                     costs_us[store.name].append(load.servers_cpu_s * 1e6 / load.succeeded)
         ratios = [a / b for a, b in zip(*costs_us.values(), strict=True)]

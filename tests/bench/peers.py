@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
-import platform
-import re
-import shutil
 import sys
-from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -21,16 +16,27 @@ from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.bench import Callers, Folder, Keys, Seconds, ValueBytes, Warmup, set_up
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_errors
 from tests.bench import report
+from tests.bench.pages import Machine
 from tests.bench.report import CAREFUL_PUT, GET, LONE_GET, LONE_PUT, PUT
 from tests.bench.rounds import Experiment
-from tests.bench.stores import BUS_KV, JETSTREAM, PROGRAMS, ROOT, output_of, running, settle
+from tests.bench.stores import (
+    BUS_KV,
+    JETSTREAM,
+    JETSTREAM_FSYNC,
+    PROGRAMS,
+    how_to_install,
+    installed,
+    is_missing,
+    running,
+    settle,
+)
 
-_PEERS = {"jetstream": JETSTREAM} | {name.lower(): name for name in PROGRAMS}
+_PEERS = {"jetstream": JETSTREAM, "jetstream-fsync": JETSTREAM_FSYNC} | {name.lower(): name for name in PROGRAMS}
 
 
 async def peers(
     call: Call,
-    peer: Annotated[list[str], typer.Option(help="jetstream, etcd or redis; repeatable; default: all installed")] = [],  # noqa: B006
+    peer: Annotated[list[str], typer.Option(help=f"{', '.join(_PEERS)}; repeatable; default: all")] = [],  # noqa: B006
     rounds: Annotated[int, typer.Option(min=1, max=100, help="a multiple of three visits all servers alike")] = 3,
     seconds: Seconds = 4.0,
     warmup: Warmup = 2.0,
@@ -40,9 +46,10 @@ async def peers(
     data: Folder = Path(),
     out: Annotated[Path, typer.Option(help="directory for speed.json and speed.svg")] = Path("build/bench"),
 ) -> None:
-    """Compare plain requests to bus_kv with JetStream KV, and with etcd and Redis if they are installed.
+    """Compare plain requests to bus_kv with JetStream KV, with and without fsync, and with etcd and Redis.
 
-    One load generator drives all stores. It needs Go and Linux. The default run takes about five minutes.
+    One load generator drives all stores. It needs Go and Linux. The default run takes about six minutes.
+    It takes the newest etcd and redis-server on PATH, and leaves out what is not installed.
 
     --seconds and --warmup are those of concurrent puts. The defaults make each member of bus_kv flush once while they
     are measured; shorter times flatter it. The other workloads take half of --seconds, and a quarter of --warmup.
@@ -56,13 +63,10 @@ async def peers(
         raise UsageError("this benchmark needs a private cluster: omit --nats and unset BUS_KV_NATS")
     if unknown := [name for name in peer if name not in _PEERS]:
         raise UsageError(f"there is no peer {unknown[0]!r}; choose from: {', '.join(_PEERS)}")
-    chosen = [name for option, name in _PEERS.items() if option in peer or not peer]
-    for name in [name for name in chosen if name in PROGRAMS and not shutil.which(PROGRAMS[name])]:
-        advice = f"{PROGRAMS[name]} is not on PATH: apt-get install {name.lower()}-server"
-        if peer:
-            raise CommandFailed("UNSUPPORTED", advice)
-        call.out.note(f"leaving out {name}, because {advice}")
-        chosen.remove(name)
+    wanted = [name for option, name in _PEERS.items() if option in peer or not peer]
+    if peer and (missing := [*filter(is_missing, wanted)]):
+        raise CommandFailed("UNSUPPORTED", how_to_install(missing[0]))
+    chosen = installed(wanted, call.out.note)
     with file_errors(f"--out {out} cannot be written"):
         out.mkdir(parents=True, exist_ok=True)
 
@@ -101,20 +105,7 @@ async def _measure(plan: Experiment, setup: Setup, chosen: list[str]) -> dict[st
                     load = await stores.measure(store, verb, callers, timing, round)
                     loads.setdefault(name, {}).setdefault(store.name, []).append(asdict(load))
     versions = {store.name: store.version for store in everyone}
-    return {"plan": asdict(plan), "machine": await _machine(), "versions": versions, "loads": loads}
-
-
-async def _machine() -> dict[str, Any]:
-    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    commit = "unknown"
-    with suppress(OSError, CommandFailed):  # an unpacked archive has no commit
-        commit = await output_of("git", "git", "-C", ROOT, "describe", "--always", "--dirty", "--exclude=*")
-    return {
-        "cores": len(os.sched_getaffinity(0)),
-        "cpu": model[1] if model else platform.machine(),
-        "python": platform.python_version(),
-        "commit": commit.strip(),
-    }
+    return {"plan": asdict(plan), "machine": asdict(await Machine.here()), "versions": versions, "loads": loads}
 
 
 if __name__ == "__main__":

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
+from tests.bench.pages import PICTURES, SPEED_PAGE, Machine, markdown, put_on_page
+from tests.bench.plots import Bar, BarPanel, bar_plot
 from tests.bench.rounds import Spread
-from tests.bench.stores import BUS_KV, ETCD, JETSTREAM, REDIS, ROOT, Load
+from tests.bench.stores import BUS_KV, ETCD, JETSTREAM, JETSTREAM_FSYNC, REDIS, Load
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,17 +31,17 @@ _WHAT_IT_DOES = {
     "also keeps a history of all writes for SQL and watches. Its CPU time includes the three nats-servers.",
     JETSTREAM: "has three replicas in the same nats-servers. It does less: it acknowledges a put before any fsync, and "
     "any replica answers a get, so a get may be stale.",
+    JETSTREAM_FSYNC: "has three replicas in three other nats-servers, with `sync_interval: always`. Like bus_kv, it "
+    "makes an fsync before it acknowledges a put. A get may still be stale.",
     ETCD: "has three members. It does the same as bus_kv: an fsync on a majority, linearizable gets, and a history. "
     "Its client talks to a member directly, not through a message bus.",
     REDIS: "is one server. It does much less: it has no replica, and writes nothing to disk. Each caller has its own "
     "connection, without pipelining.",
 }
-_PAGE, _PICTURE = ROOT / "docs/reference/speed.md", ROOT / "docs/pictures/speed.svg"
-_ON_PAGE = re.compile(r"(?<=<!-- begin of the run -->\n).*(?=<!-- end of the run -->)", re.DOTALL)
 
 
 def _loads(run: Run, workload: str, store: str) -> list[Load]:
-    return [Load(**load) for load in run["loads"][workload].get(store, [])]
+    return msgspec.convert(run["loads"][workload].get(store, []), list[Load])
 
 
 def _spreads(run: Run, workload: str, figure: Callable[[Load], float]) -> dict[str, Spread]:
@@ -67,15 +70,14 @@ def _near(run: Run) -> Run:
 
 def text(run: Run) -> str:
     """Return the conditions of the run, its table, and what a reader must know to compare the stores."""
-    plan, machine, stores = run["plan"], run["machine"], [*run["versions"]]
+    plan, stores = run["plan"], [*run["versions"]]
     lines = [
-        f"Commit {machine['commit']}, Python {machine['python']}. All servers and the load generator shared "
-        f"{machine['cores']} cores ({machine['cpu']}).",
+        str(Machine(**run["machine"])),
         f"Calls pick from {plan['keys']:,} keys with values of {plan['value_bytes']:,} bytes. Concurrent puts ran for "
         f"{plan['timing']['seconds']:g} s in each of {plan['rounds']} round(s).",
         "A cell has the median and the range of the rounds. A ratio divides the median of bus_kv by that of the peer.",
         "",
-        *(f"| {' | '.join(row)} |" for row in _table(run)),
+        markdown(_table(run)),
         "",
         *(f"- **{store}** {run['versions'][store]} {_WHAT_IT_DOES[store]}" for store in stores),
         f"- The {CAREFUL_PUT} goes to `bkv.put.orders`, and each caller has its own client name in its `request_id`.",
@@ -106,7 +108,7 @@ def _table(run: Run) -> list[list[str]]:
         return row(name, spreads, ratios)
 
     plain, careful = (_spreads(run, name, lambda load: load.per_s)[BUS_KV] for name in (PUT, CAREFUL_PUT))
-    rows = [["", *stores, *(f"to {peer}" for peer in peers)], ["---"] * (len(stores) + len(peers) + 1)]
+    rows = [["", *stores, *(f"to {peer}" for peer in peers)]]
     for (name, spreads), near in zip(_headlines(run).items(), _headlines(_near(run)).values(), strict=True):
         rows.append(compared(name, spreads))
         if run["plan"]["rounds"] > 1:
@@ -134,47 +136,19 @@ def _generator_percent(load: Load) -> float:
 
 # ---- the plot ----
 
-_PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH_MAX, _LINE_HEIGHT = 400, 110, 210, 26
-# The picture has its own background, because a page may be dark while the system is light.
-STYLE = """
-svg { --paper: #ffffff; --ink: #1f2328; --ours: #0969da; --peer: #afb8c1; font: 13px system-ui, sans-serif }
-@media (prefers-color-scheme: dark) { svg { --paper: #1e2129; --ink: #e6edf3; --ours: #4493f8; --peer: #59636e } }
-text { fill: var(--ink) } path { stroke: var(--ink) }
-.paper { fill: var(--paper) } .ours { fill: var(--ours) } .peer { fill: var(--peer) }
-"""
-
 
 def plot(run: Run) -> str:
-    """Return an SVG with four panels. A bar is a median, and its line is the range of the rounds."""
-    panel_height = _LINE_HEIGHT * (len(run["versions"]) + 2)
-    width, height = 2 * _PANEL_WIDTH, 2 * panel_height
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">',
-        f"<title>The speed of {', '.join(run['versions'])}</title>",
-        f"<style>{STYLE}</style>",
-        '<rect class="paper" width="100%" height="100%" rx="6"/>',
-    ]
+    """Return an SVG with a panel for each headline."""
+    panels = []
     for i, (title, spreads) in enumerate(_headlines(run).items()):
-        left, y = i % 2 * _PANEL_WIDTH, i // 2 * panel_height + _LINE_HEIGHT
-        hint = "longer is better" if i < 2 else "shorter is better"
-        parts.append(f'<text x="{left + 16}" y="{y}"><tspan font-weight="bold">{title}</tspan> ({hint})</text>')
-        zero, scale = left + _LABEL_WIDTH, _BAR_WIDTH_MAX / max(spread.max for spread in spreads.values())
-        for store, spread in spreads.items():
-            y += _LINE_HEIGHT
-            low, high = (round(zero + scale * value) for value in (spread.min, spread.max))
-            kind = "ours" if store == BUS_KV else "peer"
-            parts += [
-                f'<text x="{zero - 8}" y="{y}" text-anchor="end">{store}</text>',
-                f'<rect class="{kind}" x="{zero}" y="{y - 14}" width="{scale * spread.median:.1f}" height="18"/>',
-                f'<path d="m{low} {y - 9}v8m0 -4h{high - low}m0 -4v8" fill="none"/>',
-                f'<text x="{high + 8}" y="{y}">{str(spread).split()[0]}</text>',
-            ]
-    return "\n".join([*parts, "</svg>\n"])
+        bars = [Bar(store, spread, store == BUS_KV) for store, spread in spreads.items()]
+        panels.append(BarPanel(title, "longer is better" if i < 2 else "shorter is better", bars))
+    return bar_plot(f"The speed of {', '.join(run['versions'])}", panels)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m tests.bench.report", description="Renew the page on speed.")
     parser.add_argument("run", type=argparse.FileType(), help="the speed.json of `make bench`")
     given = json.load(parser.parse_args().run)
-    _PAGE.write_text(_ON_PAGE.sub(lambda _: f"\n{text(given)}\n\n", _PAGE.read_text()))
-    _PICTURE.write_text(plot(given))
+    put_on_page(SPEED_PAGE, "the run", text(given))
+    (PICTURES / "speed.svg").write_text(plot(given))

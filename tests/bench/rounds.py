@@ -37,8 +37,8 @@ class Experiment(BenchPlan):
     """The numbers of shards, keyspaces and groups to compare with a single one."""
     watchers: int = 0
     small_keys: int = 0
-    per_s: int = 0
-    """A fixed rate of requests, in place of the callers."""
+    per_s: Sequence[int] = ()
+    """Fixed rates of requests, in place of the callers."""
     knobs: Mapping[str, float] | None = None
     clients: Sequence[str] = ()
 

@@ -13,15 +13,17 @@ import re
 import shutil
 import subprocess
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 import bus_kv
 from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import ClusterError, LocalCluster
-from bus_kv.local.nats_server import free_ports
+from bus_kv.local.nats_server import SYNC_ALWAYS_VERSION_MIN, free_ports
 from bus_kv.local.processes import Child, Guard
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.bench import cpu
@@ -30,14 +32,15 @@ from bus_kv.tools.cli.command import CommandFailed
 from tests.support.nats_cluster import NatsCluster
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
     from bus_kv.client.client import Client
     from bus_kv.tools.bench.measure import Timing
     from bus_kv.tools.bench.workloads import BenchPlan, Setup
 
 ROOT = Path(__file__).parents[2]
-BUS_KV, JETSTREAM, ETCD, REDIS = "bus_kv", "JetStream KV", "etcd", "Redis"
+BUS_KV, ETCD, REDIS = "bus_kv", "etcd", "Redis"
+JETSTREAM, JETSTREAM_FSYNC = "JetStream KV", "JetStream KV with fsync"
 PROGRAMS = {ETCD: "etcd", REDIS: "redis-server"}
 """The optional peers. In lower case, their names are also the build tags of their clients."""
 
@@ -64,6 +67,12 @@ class Store:
 
 
 @dataclass(frozen=True, slots=True)
+class Latencies:
+    p50_ms: float
+    p99_ms: float
+
+
+@dataclass(frozen=True, slots=True)
 class Load:
     """One run of the load generator. The counts and the CPU times include the warm-up."""
 
@@ -80,6 +89,10 @@ class Load:
     """The CPU time of the store, until it was quiet again."""
     others_cores: float
     """The cores that the other stores used meanwhile. Their heartbeats take about 0.05."""
+    by_verb: dict[str, Latencies] = field(default_factory=dict)
+    """A steady load has these in place of the latencies above."""
+    late_ms: float = 0.0
+    """The median delay with which the generator began the calls of a steady load. The latencies include it."""
 
 
 class Stores:
@@ -101,14 +114,21 @@ class Stores:
 
         With `per_s`, send plain requests at this rate instead. Raises ClusterError or CommandFailed.
         """
+        return await self._measure(store, verb, round, callers=callers, per_s=per_s, **asdict(timing))
+
+    async def measure_steady(self, store: Store, verbs: str, per_s: float, timing: Timing, round: int) -> Load:
+        """Like `measure`, with independent calls at a mean rate. `verbs` may be "put,get"."""
+        return await self._measure(store, verbs, round, is_steady=True, per_s=per_s, **asdict(timing))
+
+    async def _measure(self, store: Store, verb: str, round: int, per_s: float, **fields: Any) -> Load:
         others = frozenset[int]().union(*(other.pids for other in self.by_name.values())) - store.pids
         began_s, before_s, others_before_s = monotonic(), _cpu_s(store.pids), _cpu_s(others)
-        result = await self._generate(store, round, verb=verb, callers=callers, per_s=per_s, **asdict(timing))
-        others_cores = (_cpu_s(others) - others_before_s) / (monotonic() - began_s)
+        result = await self._generate(store, round, verb=verb, per_s=per_s, **fields)
+        result["others_cores"] = (_cpu_s(others) - others_before_s) / (monotonic() - began_s)
         if not (result["succeeded"] or per_s):
             raise ClusterError(f"no {verb} of {store.name} has succeeded: {result['failed']}")
-        await settle(store if verb == "put" else replace(store, deferred_s=0))
-        return Load(**result, servers_cpu_s=_cpu_s(store.pids) - before_s, others_cores=others_cores)
+        await settle(store if "put" in verb else replace(store, deferred_s=0))
+        return msgspec.convert(result | {"servers_cpu_s": _cpu_s(store.pids) - before_s}, Load)
 
     async def _generate(self, store: Store, round: int, **fields: Any) -> dict[str, Any]:
         plan = self._plan
@@ -160,6 +180,22 @@ async def output_of(what: str, *argv: str | Path) -> str:
 # ---- starting the stores ----
 
 
+def installed(peers: Sequence[str], note: Callable[[str], None]) -> list[str]:
+    """Return the peers that can run here. Note how to get the others."""
+    for name in filter(is_missing, peers):
+        note(f"leaving out {name}, because {how_to_install(name)}")
+    return [name for name in peers if not is_missing(name)]
+
+
+def is_missing(peer: str) -> bool:
+    return peer in PROGRAMS and not shutil.which(PROGRAMS[peer])
+
+
+def how_to_install(peer: str) -> str:
+    advice = {ETCD: "unpack a release from https://etcd.io", REDIS: "apt-get install redis-server"}[peer]
+    return f"{PROGRAMS[peer]} is not on PATH: {advice}"
+
+
 @asynccontextmanager
 async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> AsyncIterator[Stores]:
     """Start bus_kv on three nats-servers, and these peers. All have the keys of the plan, and are quiet.
@@ -173,11 +209,8 @@ async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> A
     async with AsyncExitStack() as stack:
         guard = await stack.enter_async_context(Guard())
         servers = await stack.enter_async_context(NatsCluster(setup.folder / "nats", sync_always=False))
-        nats_pids = frozenset(servers.pids.values())
-        for pid in nats_pids:
-            guard.watch(pid)
         # The bucket comes first in any case: JetStream is then ready to give the shard map three replicas too.
-        jetstream = Store(JETSTREAM, ".".join(map(str, servers.version)), "jetstream", servers.urls, nats_pids)
+        jetstream = _jetstream(JETSTREAM, servers, guard)
         await stores.fill(jetstream, plan.keys if JETSTREAM in peers else 0)
 
         options = ConnectOptions(servers=servers.urls)
@@ -185,7 +218,7 @@ async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> A
         await stack.enter_async_context(cluster)
         stores.db = await stack.enter_async_context(bus_kv.connect(options=options))
         await stores.db.admin("config", {"split_mb": 0})
-        pids = nats_pids | {*cluster.pids.values()}
+        pids = jetstream.pids | {*cluster.pids.values()}
         (group,) = (await stores.db.call("map", {}))["groups"]
         near = cluster.servers[group["primary"]]
         addresses = sorted(servers.urls, key=lambda url: url != near)  # the report relies on this order
@@ -195,11 +228,20 @@ async def running(plan: BenchPlan, setup: Setup, peers: Sequence[str] = ()) -> A
         for peer in peers:
             if peer == JETSTREAM:
                 stores.by_name[peer] = jetstream
+            elif peer == JETSTREAM_FSYNC and servers.version < SYNC_ALWAYS_VERSION_MIN:
+                setup.note(f"leaving out {peer}, because nats-server {jetstream.version} lacks `sync_interval: always`")
             else:
                 stores.by_name[peer] = await _start_peer(peer, setup.folder, guard, stack)
                 await stores.fill(stores.by_name[peer], plan.keys)
+        setup.note(f"measuring {', '.join(f'{store.name} {store.version}' for store in stores.by_name.values())}")
         await asyncio.gather(*map(settle, stores.by_name.values()))
         yield stores
+
+
+def _jetstream(name: str, servers: NatsCluster, guard: Guard) -> Store:
+    for pid in servers.pids.values():
+        guard.watch(pid)
+    return Store(name, _dotted(servers.version), "jetstream", servers.urls, frozenset(servers.pids.values()))
 
 
 class _SpreadCluster(LocalCluster):
@@ -232,7 +274,11 @@ async def build_generator(setup: Setup, tags: list[str]) -> Path:
 
 
 async def _start_peer(name: str, folder: Path, guard: Guard, stack: AsyncExitStack) -> Store:
-    """Start three members of etcd with its defaults, or one Redis that writes nothing to disk."""
+    """Start three more nats-servers, three members of etcd with its defaults, or one Redis without a disk."""
+    if name == JETSTREAM_FSYNC:
+        servers = await stack.enter_async_context(NatsCluster(folder / "nats-fsync", sync_always=True))
+        return _jetstream(name, servers, guard)
+    version, program = await newest(PROGRAMS[name])
     ports = free_ports(6)
     if name == ETCD:
         addresses, urls = [f"{_HOST}:{port}" for port in ports[:3]], [f"http://{_HOST}:{port}" for port in ports[3:]]
@@ -252,9 +298,21 @@ async def _start_peer(name: str, folder: Path, guard: Guard, stack: AsyncExitSta
         commands = [["--bind", _HOST, "--port", str(ports[0]), "--dir", str(folder), "--save", ""]]
     pids = set()
     for i, arguments in enumerate(commands):
-        child = Child(name, [PROGRAMS[name], *arguments], {}, folder / f"{name}{i}.log", guard)
+        child = Child(name, [program, *arguments], {}, folder / f"{name}{i}.log", guard)
         await child.start()
         stack.push_async_callback(child.kill)
         pids.add(child.pid)
-    version = re.search(r"\d+\.\d+\.\d+", await output_of(name, PROGRAMS[name], "--version"))
-    return Store(name, version[0] if version else "", name.lower(), addresses, frozenset(pids))
+    return Store(name, _dotted(version), name.lower(), addresses, frozenset(pids))
+
+
+async def newest(program: str) -> tuple[tuple[int, ...], str]:
+    """Return the version and the path of the newest such program on PATH. That of a distribution is often years old."""
+    found = []
+    for path in filter(None, {shutil.which(program, path=folder) for folder in os.get_exec_path()}):
+        version = re.search(r"(\d+)\.(\d+)\.(\d+)", await output_of(program, path, "--version"))
+        found.append((tuple(map(int, version.groups())) if version else (), path))
+    return max(found)
+
+
+def _dotted(version: Sequence[int]) -> str:
+    return ".".join(map(str, version))

@@ -7,18 +7,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 from math import log
 from typing import Any
 
-from tests.bench.report import STYLE
-from tests.bench.stores import ROOT
+from tests.bench.pages import PICTURES, SPEED_PAGE, markdown, put_on_page
+from tests.bench.plots import picture
 
 Runs = dict[int, dict[str, dict[str, Any]]]
 """Number of records -> workload -> its row, in ascending order of the records."""
 
-_PAGE, _PICTURE = ROOT / "docs/reference/speed.md", ROOT / "docs/pictures/size.svg"
-_ON_PAGE = re.compile(r"(?<=<!-- begin of YCSB -->\n).*(?=<!-- end of YCSB -->)", re.DOTALL)
 _PANEL_WIDTH, _PANEL_HEIGHT, _COLUMNS = 266, 170, 3
 
 
@@ -26,22 +23,17 @@ def table(runs: Runs) -> str:
     figures = {"ops/s": "operations_per_s", "p99 ms": "p99", "nodes' CPU µs/op": "nodes_cpu_us"}
     ends = [min(runs), max(runs)]
     rows = [["workload", *[f"{name}, {records:,} records" for name in figures for records in ends]]]
-    rows.append(["---"] * len(rows[0]))
     for name, row in runs[ends[0]].items():
         cells = [f"{runs[records][name][field]:,.0f}" for field in figures.values() for records in ends]
         rows.append([f"{name}: {row['mix']}", *cells])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+    return markdown(rows)
 
 
 def plot(runs: Runs) -> str:
     """Return an SVG with a panel for each workload: the CPU time from zero, over the records on a logarithmic axis."""
     width, height = _COLUMNS * _PANEL_WIDTH, 2 * _PANEL_HEIGHT + 30
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">',
-        "<title>The cost of an operation against the number of records</title>",
-        f"<style>{STYLE}</style>",
-        '<rect class="paper" width="100%" height="100%" rx="6"/>',
-        '<text x="16" y="24" font-weight="bold">CPU time of all nodes per operation in µs, by number of records</text>',
+        '<text x="16" y="24" font-weight="bold">CPU time of all nodes per operation in µs, by number of records</text>'
     ]
     for i, name in enumerate(sorted(runs[min(runs)].keys() - {"load"})):
         left, top = i % _COLUMNS * _PANEL_WIDTH + 40, i // _COLUMNS * _PANEL_HEIGHT + 54
@@ -58,7 +50,7 @@ def plot(runs: Runs) -> str:
                 f'<text x="{x}" y="{zero + 17}" text-anchor="middle">{records:,}</text>',
             ]
         parts.append(f'<path d="M{"L".join(points)}M{left - 10} {zero}h206" fill="none"/>')
-    return "\n".join([*parts, "</svg>\n"])
+    return picture("The cost of an operation against the number of records", width, height, parts)
 
 
 if __name__ == "__main__":
@@ -69,5 +61,5 @@ if __name__ == "__main__":
         run["settings"]["plan"]["keys"]: {row["workload"]: row | row["latency_ms"] for row in run["workloads"]}
         for run in documents
     }
-    _PAGE.write_text(_ON_PAGE.sub(lambda _: f"\n{table(given)}\n\n", _PAGE.read_text()))
-    _PICTURE.write_text(plot(given))
+    put_on_page(SPEED_PAGE, "YCSB", table(given))
+    (PICTURES / "size.svg").write_text(plot(given))

@@ -34,7 +34,8 @@ type job struct {
 	ValueBytes      int     `json:"value_bytes"`
 	WarmupS         float64 `json:"warmup_s"`
 	Seconds         float64
-	PerS            float64 `json:"per_s"` // above 0: send at this rate, and do not wait for replies
+	PerS            float64 `json:"per_s"`     // above 0: send at this rate, and do not wait for replies
+	IsSteady        bool    `json:"is_steady"` // with PerS: for every store; Verb may then be "put,get"
 }
 
 type result struct {
@@ -42,9 +43,15 @@ type result struct {
 	Failed    map[string]int `json:"failed"`    // by reason
 	CPUS      float64        `json:"cpu_s"`
 	PerS      float64        `json:"per_s"` // successes, or in an open loop the requests sent
-	P50Ms     float64        `json:"p50_ms"`
-	P99Ms     float64        `json:"p99_ms"`
-	MaxMs     float64        `json:"max_ms"`
+	latencies
+	ByVerb map[string]latencies `json:"by_verb,omitempty"` // of a steady load, in place of latencies
+	LateMs float64              `json:"late_ms,omitempty"` // of a steady load: the median time from due to begun
+}
+
+type latencies struct {
+	P50Ms float64 `json:"p50_ms"`
+	P99Ms float64 `json:"p99_ms"`
+	MaxMs float64 `json:"max_ms"`
 }
 
 // record is a key and the only value that it ever has. Neither needs escapes in JSON.
@@ -54,6 +61,20 @@ type record struct{ key, value string }
 type client struct {
 	put func(ctx context.Context, caller int, r record) error
 	get func(ctx context.Context, key string) (string, error)
+}
+
+// call makes one call, and checks the value of a get.
+func (c client) call(verb string, caller int, r record) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	if verb == "put" {
+		return c.put(ctx, caller, r)
+	}
+	value, err := c.get(ctx, r.key)
+	if err == nil && value != r.value {
+		return errors.New("wrong value")
+	}
+	return err
 }
 
 // clients has the constructors by name. Each file adds its own.
@@ -77,6 +98,8 @@ func main() {
 	switch {
 	case j.Verb == "fill":
 		fill(j, clients[j.Client](j), records)
+	case j.IsSteady:
+		steadyLoop(j, clients[j.Client](j), records, &r)
 	case j.PerS > 0:
 		openLoop(j, records, &r)
 	default:
@@ -115,18 +138,6 @@ func persist(step func(context.Context) error) {
 // closedLoop lets each caller make one call after the other, on random keys. It repeats no call.
 // It measures the calls that end after the warm-up, so at least one of each caller.
 func closedLoop(j job, c client, records []record, r *result) {
-	call := func(caller int, record record) error {
-		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
-		defer cancel()
-		if j.Verb == "put" {
-			return c.put(ctx, caller, record)
-		}
-		value, err := c.get(ctx, record.key)
-		if err == nil && value != record.value {
-			return errors.New("wrong value")
-		}
-		return err
-	}
 	var lock sync.Mutex
 	var running sync.WaitGroup
 	var took []time.Duration
@@ -136,7 +147,7 @@ func closedLoop(j job, c client, records []record, r *result) {
 		running.Go(func() {
 			for isLast := false; !isLast; {
 				began := time.Now()
-				err := call(caller, records[rand.IntN(len(records))])
+				err := c.call(j.Verb, caller, records[rand.IntN(len(records))])
 				now := time.Now()
 				isLast = now.After(end)
 				lock.Lock()
@@ -151,16 +162,16 @@ func closedLoop(j job, c client, records []record, r *result) {
 	}
 	running.Wait()
 	r.PerS, r.CPUS = float64(len(took))/time.Since(start).Seconds(), cpuS()-cpuBeforeS
-	r.setLatencies(took)
+	r.latencies = latenciesOf(took)
 }
 
-func (r *result) setLatencies(took []time.Duration) {
+func latenciesOf(took []time.Duration) latencies {
 	if len(took) == 0 {
-		return
+		return latencies{}
 	}
 	slices.Sort(took)
 	ms := func(percent int) float64 { return took[(len(took)-1)*percent/100].Seconds() * 1000 }
-	r.P50Ms, r.P99Ms, r.MaxMs = ms(50), ms(99), ms(100)
+	return latencies{ms(50), ms(99), ms(100)}
 }
 
 func cpuS() float64 {

@@ -195,5 +195,5 @@ func openLoop(j job, records []record, r *result) {
 		r.Failed["no reply"] = total - len(took)
 	}
 	r.CPUS = cpuS() - cpuBeforeS
-	r.setLatencies(took)
+	r.latencies = latenciesOf(took)
 }

@@ -9,7 +9,9 @@ from xml.etree import ElementTree
 import pytest
 
 from bus_kv.local.nats_program import server_version
+from bus_kv.local.nats_server import SYNC_ALWAYS_VERSION_MIN
 from bus_kv.tools.bench import cpu
+from tests.bench.pages import SavedRun
 from tests.clients.programs import command
 from tests.support.cluster import Cluster
 from tests.support.command import run_module
@@ -127,6 +129,18 @@ async def experiment(folder: Path, words: str) -> list[dict[str, Any]]:
     return (await measured(folder, "tests.bench", "--rounds=1", "--nodes=1", *words.split()))["rows"]
 
 
+async def plotted_experiment(folder: Path, words: str) -> tuple[list[dict[str, Any]], set[str]]:
+    """Return the rows and the texts of the plot. The saved run must give the same plot, and name no folder."""
+    data, name = folder / "data", words.split()[0]
+    data.mkdir()
+    rows = await experiment(data, f"{words} --out={folder}")
+    run, plot = SavedRun.read(folder / f"{name}.json"), (folder / f"{name}.svg").read_text()
+    assert run.plot() == plot
+    assert words in run.text()
+    assert str(folder) not in run.text()
+    return rows, {*ElementTree.fromstring(plot).itertext()}
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 @pytest.mark.parametrize(
@@ -148,11 +162,12 @@ async def test_a_comparison_has_a_ratio_in_each_row(tmp_path: Path, words: str, 
 @pytest.mark.usefixtures("nats_binary")
 @pytest.mark.skipif(not shutil.which("go"), reason="the load generator needs Go")
 async def test_capacity(tmp_path: Path):
-    rows = await experiment(tmp_path, "capacity get --groups 2")
+    rows, texts = await plotted_experiment(tmp_path, "capacity get --groups 2")
     assert [(row["client"], row["nodes"]) for row in rows] == [
         (c, n) for c in ("plain", "go", "python") for n in (3, 6)
     ]
     assert [row["failed"] for row in rows] == [0] * 6
+    assert texts >= {"plain, 3 nodes", "python, 6 nodes"}
 
 
 @pytest.mark.slow
@@ -242,10 +257,16 @@ def go(nats_binary: Path) -> None:
     command("go", "runner")  # it skips without Go
 
 
+def stores_with(nats_binary: Path, programs: dict[str, str]) -> list[str]:
+    """Return the stores that can run here. `programs` has those of the optional peers."""
+    fsync = ["JetStream KV with fsync"] if server_version(nats_binary) >= SYNC_ALWAYS_VERSION_MIN else []
+    return ["bus_kv", "JetStream KV", *fsync, *[name for name, program in programs.items() if shutil.which(program)]]
+
+
 @pytest.mark.slow
 @needs_proc
 @pytest.mark.usefixtures("go")
-async def test_make_bench_measures_every_store_that_is_installed(tmp_path: Path):
+async def test_make_bench_measures_every_store_that_is_installed(tmp_path: Path, nats_binary: Path):
     data, out = tmp_path / "data", tmp_path / "out"
     data.mkdir()
     ran = await run_module(
@@ -253,8 +274,7 @@ async def test_make_bench_measures_every_store_that_is_installed(tmp_path: Path)
     )
     assert ran.code == 0, ran.text + ran.err
     assert [*data.iterdir()] == []
-    optional = {"etcd": "etcd", "Redis": "redis-server"}
-    stores = ["bus_kv", "JetStream KV", *[name for name, program in optional.items() if shutil.which(program)]]
+    stores = stores_with(nats_binary, {"etcd": "etcd", "Redis": "redis-server"})
     loads = json.loads((out / "speed.json").read_text())["loads"]
     assert [*loads.pop("put with id and TTL")] == ["bus_kv"]
     assert {name: [*own] for name, own in loads.items()} == dict.fromkeys(
@@ -274,6 +294,18 @@ async def test_make_bench_without_go_says_what_to_install(tmp_path: Path):
     ran = await run_module("tests.bench.peers", *folders, env={"PATH": str(tmp_path)})
     assert ran.code == 1
     assert ("install Go" if cpu.is_available() else "needs Linux") in ran.err
+
+
+@pytest.mark.slow
+@needs_proc
+@pytest.mark.usefixtures("go")
+async def test_steady_load(tmp_path: Path, nats_binary: Path):
+    rows, texts = await plotted_experiment(tmp_path, "steady --per-s 400")
+    assert [row["store"].rpartition(" ")[0] for row in rows] == stores_with(nats_binary, {"etcd": "etcd"})
+    for row in rows:
+        assert 0 < row["put p50, ms"]["median"] <= row["put p99, ms"]["median"]
+        assert (row["get p50, ms to etcd"] is None) == (shutil.which("etcd") is None)
+        assert row["store"] in texts
 
 
 @pytest.mark.slow

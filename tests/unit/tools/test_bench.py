@@ -1,11 +1,13 @@
 """Key picking, load generation and statistics of `bus-kv bench`."""
 
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
 from bus_kv.tools.bench.measure import Result, Timing, pick, run_callers
 from tests.bench.rounds import Spread, in_turn
+from tests.bench.stores import newest
 
 
 def test_percentiles_come_from_the_sorted_latencies():
@@ -67,3 +69,13 @@ def test_a_spread_has_median_minimum_and_maximum():
     assert Spread.of([3, 1, 2, 10, 2.5]) == Spread(2.5, 1, 10)
     assert str(Spread.of([1, 2, 4])) == "2.00 (1.00–4.00)"
     assert str(Spread.of([900, 1100.4, 20_000])) == "1,100 (900–20,000)"
+
+
+async def test_the_newest_etcd_is_taken_wherever_it_is_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    versions = ["3.4.23", "3.10.0", "3.7.5"]
+    for version in versions:
+        (tmp_path / version).mkdir()
+        (tmp_path / version / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}\n")
+        (tmp_path / version / "etcd").chmod(0o755)
+    monkeypatch.setenv("PATH", ":".join(str(tmp_path / version) for version in versions))
+    assert await newest("etcd") == ((3, 10, 0), str(tmp_path / "3.10.0/etcd"))
