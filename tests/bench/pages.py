@@ -79,7 +79,7 @@ class SavedRun:
 
     def text(self) -> str:
         table = DISPLAYS[self.experiment].table
-        conditions = f"The run: `{self.command}`.\n{self.machine}"
+        conditions = f"The plot is from `{self.command}`.\n{self.machine}"
         return f"{conditions}\n\n{markdown(table(self.rows))}" if table else conditions
 
     def write(self, folder: Path) -> None:

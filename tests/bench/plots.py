@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     """The name of a line -> x -> y."""
 
 _PANEL_WIDTH, _LINE_HEIGHT = 440, 26
-_LABEL_WIDTH, _BAR_WIDTH_MAX = 175, 170
+_CHARACTER_WIDTH, _VALUE_WIDTH = 7, 70
 _AXES_WIDTH, _AXES_HEIGHT = 340, 170
 # The picture has its own background, because a page may be dark while the system is light.
 _STYLE = """
@@ -84,7 +84,9 @@ def bar_plot(title: str, panels: Sequence[BarPanel], note: str = "") -> str:
 
 def _bars(panel: BarPanel) -> list[str]:
     parts = [_heading(panel.title, panel.hint)]
-    zero, scale = _LABEL_WIDTH, _BAR_WIDTH_MAX / (max(bar.value.max for bar in panel.bars) or 1)
+    zero = 24 + _CHARACTER_WIDTH * max(len(bar.name) for bar in panel.bars)
+    room = _PANEL_WIDTH - zero - _VALUE_WIDTH - _CHARACTER_WIDTH * max(len(bar.remark) for bar in panel.bars)
+    scale = room / (max(bar.value.max for bar in panel.bars) or 1)
     for i, bar in enumerate(panel.bars):
         y, kind = (i + 2) * _LINE_HEIGHT, "ours" if bar.is_marked else "peer"
         low, high = (round(zero + scale * value) for value in (bar.value.min, bar.value.max))
