@@ -155,7 +155,7 @@ class Weights(TimedComponent):
         self._room, self.is_short_of_subscriptions = ROOM, False
 
     def _tick(self) -> None:
-        self.prober.check()
+        self.prober.check(self._choose)
         self._measure()
         self._choose()
         self._is_ticking = False
@@ -229,7 +229,9 @@ class Weights(TimedComponent):
         """Return this node's part of the weights that leave frozen nodes one request in RATIO."""
         map, own, weights = self._node.map, self._node.config.id, dict[str, float]()
         up = [id for id, known in map.nodes.items() if known.state is NodeState.UP]
-        if own in (sharing := [*self.prober.relay_nodes] or self._primaries or up):
+        sharing = [*self.prober.relay_nodes] or self._primaries or up
+        # Only the nodes that watch a frozen one know of it before the map changes.
+        if own in sharing or any([peer.watched_in for peer in frozen]):
             announced = [subject for peer in frozen for subject in peer.weights if self._is_known(subject)]
             for subject in [*[subject for subject in SUBJECTS if subject in self._active], *announced]:
                 weights[subject] = RATIO * sum([1 + peer.weights.get(subject, 0) for peer in frozen]) / len(sharing)
@@ -244,8 +246,9 @@ class Weights(TimedComponent):
     def _step(self, changes_max: int = CHANGES_MAX) -> None:
         held, wanted, left = self._held, self._wanted, changes_max
         changes = sorted([(wanted.get(subject, 0) - held.get(subject, 0), subject) for subject in held | wanted])
-        for change, subject in changes:  # reductions come first, because they make room
-            if change := max(-left, min(change, left)):
+        for i, (change, subject) in enumerate(changes):  # reductions come first, because they make room
+            share = max(left // (len(changes) - i), RATIO)  # large weights grow side by side
+            if change := max(-left, min(change, left, share)):
                 left -= abs(change)
                 weight = held[subject] = held.get(subject, 0) + change
                 self._effects.append(Subscribe(WEIGHT, self._node.config.subjects.verb(subject), weight > 0, weight))

@@ -5,11 +5,13 @@ a primary that has announced a weight or direct requests, whenever the log's mes
 become idle, serves only gets or is overloaded answers the probe, and is not suspected. A group's relay node has weights
 too. The other followers of its group probe it.
 
-A frozen node keeps its subscriptions until NATS drops it. Probes also tell it from a node that is gone.
+A frozen node keeps its subscriptions until NATS drops it. Probes also tell it from a node that is gone. A node
+probes itself before it takes another for frozen. Otherwise it would do so whenever it was paused or cut off itself.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -24,8 +26,10 @@ from nodes.replica import Replicas
 from nodes.replication.local_log import Status
 from nodes.status.heartbeats import suspicion_of
 
-SILENCE_NS = 100 * MILLISECOND_NS
-"""A watched node is probed after this long without a message, and has this long and a round trip to reply."""
+SILENCE_NS = 50 * MILLISECOND_NS
+"""A watched node is probed after this long without a message. So a quiet one is probed at each check."""
+REPLY_NS = 100 * MILLISECOND_NS
+"""It has this long and a round trip to reply."""
 NO_REPLY = "it attracts requests, and the members of its group get no reply"
 
 
@@ -50,6 +54,8 @@ class PeerProber:
         """The other nodes that NATS is assumed to deliver requests to."""
         self.relay_nodes: dict[str, str] = {}
         """Node -> the group whose relay node it is."""
+        self._connected_ns = 0
+        """When this node sent the last probe to itself that has come back. It has read all that arrived before."""
 
     def on_map(self) -> None:
         """Choose for each group a member that is up and leads nothing. All nodes choose the same.
@@ -83,8 +89,11 @@ class PeerProber:
         elif (beat := decode_heartbeat(body)).node == id:
             self.on_heartbeat(beat, has_groups=False)
 
-    def check(self) -> None:
-        """Probe the watched nodes that are silent, and suspect a primary that has not replied. Call it regularly."""
+    def check(self, on_frozen: Callable[[], None]) -> None:
+        """Probe the watched nodes that are silent, and suspect those that have not replied. Call it regularly.
+
+        `on_frozen` is called later, if there may be another frozen node.
+        """
         node, watched, strays = self._node, dict[str, str](), self._strays()
         for group, replica in self._replicas.items():
             follower = replica.log.follower
@@ -99,10 +108,17 @@ class PeerProber:
             if silence_ns < SILENCE_NS or not (peer.watched_in or id in strays):
                 continue
             is_overdue = silence_ns >= suspect_after_ns(node.map, node.knobs)
-            if peer.watched_in and is_overdue and self._is_silent(peer):
+            if peer.watched_in and is_overdue and self._is_silent(peer, node.now_ns):
                 self._effects.append(suspicion_of(node, id, peer.watched_in, NO_REPLY))
+            if self._is_silent(peer, node.now_ns) and not self._is_silent(peer, self._connected_ns):
+                self._calls.send(node.config.id, PROBE, partial(self._on_own_probe, node.now_ns, on_frozen))
             peer.probed_ns = peer.probed_ns or node.now_ns
             self._calls.send(id, PROBE, partial(self._on_probed, id, peer))
+
+    def _on_own_probe(self, sent_ns: int, on_frozen: Callable[[], None], body: bytes | None) -> None:
+        if body is not None:
+            self._connected_ns = sent_ns
+            on_frozen()
 
     def _watches_relay_node(self, id: str, group: str) -> bool:
         """The primary has enough to do, so it watches only if no other member can."""
@@ -113,12 +129,10 @@ class PeerProber:
         return own in ([node for node in up if node != map.groups[group].primary] or up)
 
     def frozen(self) -> list[Peer]:
-        """Return the nodes that get requests and do not answer them.
-
-        The map has to agree. Otherwise a node with a broken connection would find all others frozen, and attract their
-        requests.
-        """
-        return [self.peers[id] for id in self._strays() if self._is_silent(self.peers[id])]
+        """Return the nodes that get requests and do not answer them."""
+        silent = {id: peer for id, peer in self.peers.items() if self._is_silent(peer, self._connected_ns)}
+        strays = self._strays() if silent else []
+        return [peer for id, peer in silent.items() if peer.watched_in or id in strays]
 
     def _strays(self) -> list[str]:
         """Return the nodes that should get few requests or none, according to the map, and may get more."""
@@ -133,5 +147,5 @@ class PeerProber:
             or (id not in primaries and peer.attracts_requests and peer.groups)
         ]
 
-    def _is_silent(self, peer: Peer) -> bool:
-        return 0 < peer.probed_ns <= self._node.now_ns - SILENCE_NS - self._node.map.round_trip_ms * MILLISECOND_NS
+    def _is_silent(self, peer: Peer, at_ns: int) -> bool:
+        return 0 < peer.probed_ns <= at_ns - REPLY_NS - self._node.map.round_trip_ms * MILLISECOND_NS

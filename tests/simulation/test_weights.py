@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from dataclasses import replace
-from itertools import pairwise
+from itertools import cycle, pairwise
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -13,6 +13,7 @@ import pytest
 from bus_kv.core.machine import Received
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_json
+from nodes.gateway.weights import RELAY_WEIGHT
 from nodes.node import NodeMachine
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.shape import Layout, Shape
@@ -52,12 +53,13 @@ class Plain:
     def rest(self, ms: float) -> None:
         self.world.run_until(self.world.now_ns + int(ms * MILLISECOND_NS))
 
-    def send(self, ms: int, verb: str = "put", every_ms: float = 10, **fields: Any) -> dict[str, float]:
-        """Send requests for a while. Return the share of them that each node got."""
+    def send(
+        self, ms: int, verb: str = "put", every_ms: float = 10, keys: str = "a", **fields: Any
+    ) -> dict[str, float]:
+        """Send requests for a while, for each letter of `keys` in turn. Return the share of them that each node got."""
         bus, got = self.cluster.bus, Counter[str]()
-        body = encode_json(
-            {**({} if verb == "scan" else {"key": "a"}), **({"value": "v"} if verb == "put" else {}), **fields}
-        )
+        fields = {**({"value": "v"} if verb == "put" else {}), **fields}
+        bodies = cycle([encode_json({**({} if verb == "scan" else {"key": key}), **fields}) for key in keys])
         deliver = bus._deliver
 
         def note(sender: str, process: Process, life: int, event: Any) -> None:
@@ -68,7 +70,7 @@ class Plain:
         for _ in range(int(ms / every_ms)):
             reply = f"_INBOX.caller.{self._caller.life}.{len(self.sent_ns)}"
             self.sent_ns.append(self.world.now_ns)
-            bus.publish(self._caller, self.cluster.subjects.verb(verb), body, reply)
+            bus.publish(self._caller, self.cluster.subjects.verb(verb), next(bodies), reply)
             self.rest(every_ms)
         bus._deliver = deliver  # type: ignore[method-assign]
         return {node.name: got[node.name] / got.total() for node in self.cluster.nodes}
@@ -168,7 +170,7 @@ def test_a_limit_on_subscriptions_leaves_room_for_a_successor() -> None:
     assert plain.weights == {frozen.name: 10}
     frozen.pause(HOUR_NS)
     plain.send(1500)
-    assert plain.weights == {frozen.name: 10, plain.primary.name: 40}
+    assert plain.weights == {frozen.name: 10, plain.primary.name: pytest.approx(40, abs=1)}
 
 
 def test_a_crash_of_the_primary_stops_puts_for_less_than_700_ms() -> None:
@@ -243,3 +245,54 @@ def test_a_node_that_hears_nothing_does_not_take_the_others_for_frozen() -> None
     plain.cluster.peers["n2"].cut_in = True
     plain.send(500)
     assert "n2" not in plain.weights
+
+
+def test_the_followers_outweigh_a_frozen_primary_before_it_is_replaced_and_forward_its_requests() -> None:
+    plain = Plain()
+    plain.send(500)
+    frozen = plain.primary
+    frozen.pause(HOUR_NS)
+    plain.send(300)
+    first = len(plain.sent_ns)
+    assert plain.send(200, every_ms=2)[frozen.name] < 0.1
+    assert plain.primary is frozen
+    plain.rest(1500)
+    assert len([number for number in plain.acknowledged_ns if number >= first]) > 90
+
+
+def relayed_by_n3() -> Plain:
+    """Return a cluster with two primaries, whose relay node n3 has weights on three subjects. n2 monitors it."""
+    plain = Plain(groups=2)
+    plain.lead("g1", "n1")
+    plain.lead("g2", "n2")
+    for verb in ("delete", "get", "put"):
+        plain.send(400, verb, every_ms=2, keys="az")
+    assert plain.weights == {"n3": 3 * RELAY_WEIGHT}
+    return plain
+
+
+def test_a_frozen_relay_node_is_outweighed_on_all_subjects_before_the_map_changes() -> None:
+    plain = relayed_by_n3()
+    before = plain.cluster.map()
+    plain.cluster.peers["n3"].pause(600 * MILLISECOND_NS)
+    plain.send(300, keys="az")
+    assert plain.send(150, every_ms=1, keys="az")["n3"] < 0.25
+    plain.send(1000, keys="az")
+    assert plain.weights == {"n3": 3 * RELAY_WEIGHT}
+    assert plain.cluster.map() == before
+
+
+def test_a_relay_node_that_answers_late_is_not_outweighed() -> None:
+    plain = relayed_by_n3()
+    for _ in range(15):
+        plain.cluster.peers["n3"].pause(80 * MILLISECOND_NS)
+        plain.send(90, keys="az")
+        assert [*plain.weights] == ["n3"]
+
+
+@pytest.mark.parametrize("cut", ["cut_in", "cut_out"])
+def test_a_node_with_a_broken_connection_does_not_outweigh_the_relay_node(cut: str) -> None:
+    plain = relayed_by_n3()
+    setattr(plain.cluster.peers["n2"], cut, True)
+    plain.send(500, keys="az")
+    assert not machine_of(plain.cluster.peers["n2"]).weights.queue_weights
