@@ -81,8 +81,7 @@ def ended_moves(map: ShardMap, view: ClusterView) -> dict[str, Group]:
 
 def drain(map: ShardMap, view: ClusterView) -> list[Step]:
     """Move one replica off a draining node."""
-    moving = sum(group.move is not None for group in map.groups.values())
-    if moving >= roles.MOVES_MAX or not any(_is_leaving(id, map) for id in map.nodes):
+    if not any(_is_leaving(id, map) for id in map.nodes) or not roles.free_moves(map):
         return []
     load = roles.replica_counts(map.groups.values())
     for id, group in sorted(map.groups.items()):
@@ -199,21 +198,33 @@ def spread_over_zones(map: ShardMap, view: ClusterView) -> list[Step]:
 
 
 def even_replicas(map: ShardMap, view: ClusterView) -> list[Step]:
-    """Even out the number of replicas per node. The newest group moves first, as it was created for new nodes."""
-    load = roles.replica_counts(map.groups.values())
+    """Even out the number of replicas per node. Moves that have no node in common run together."""
+    load, busy, steps = roles.replica_counts(map.groups.values()), set[str](), list[Step]()
+    while len(steps) < roles.free_moves(map) and (step := _next_move(map, view, load, busy)):
+        steps.append(step)
+        busy |= map.groups[step.group].all_nodes | {step.target}
+        load.update({step.source: -1, step.target: 1})
+    return steps
+
+
+def _next_move(map: ShardMap, view: ClusterView, load: Counter[str], busy: set[str]) -> MoveReplica | None:
+    """The newest group moves first, as it was created for new nodes."""
     up = [node for node in map.nodes.values() if node.state is NodeState.UP]
+    # While fuller nodes are busy, a node that falls below the mean would get a replica back later.
+    rest_min = load.total() / sum([node.weight for node in up]) if busy else 0
     for full in sorted(up, key=lambda node: (-load[node.id] / node.weight, node.id)):
         rest = (load[full.id] - 1) / full.weight
         emptier = {node.id for node in up if (load[node.id] + 1) / node.weight <= rest}
-        if not emptier:
-            return []
+        if not emptier or rest < rest_min:
+            return None
         for group in sorted(map.groups.values(), key=lambda s: (-s.created, s.primary == full.id, s.id)):
-            target = _target(group, full.id, map, view, load) if group.member(full.id) else None
-            if target is None or target.id not in emptier:
+            can_move = group.member(full.id) and busy.isdisjoint(group.all_nodes)
+            target = _target(group, full.id, map, view, load) if can_move else None
+            if target is None or target.id not in emptier - busy:
                 continue
             if _keeps_zones(group, full.id, target.id, map, view):
-                return [MoveReplica(group.id, full.id, target.id)]
-    return []
+                return MoveReplica(group.id, full.id, target.id)
+    return None
 
 
 def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:

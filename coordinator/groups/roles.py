@@ -32,8 +32,8 @@ from coordinator.view import ClusterView, HandoffProgress
 
 Members = tuple[Member, ...]
 
-MOVES_MAX = 2
-"""Limit of concurrent replica moves. Each one loads the network and two disks."""
+NODES_PER_MOVE = 5
+"""A cluster moves one replica at a time for this many nodes, and at least two. Each loads the network and two disks."""
 CAUGHT_UP_OPERATIONS = 1000
 """The greatest lag with which a learner becomes a member."""
 COPIED_MAX = 0.5
@@ -495,6 +495,12 @@ def by_factor(map: ShardMap) -> dict[int, list[Group]]:
 
 def nodes_of(group: Group) -> set[str]:
     return {member.node for member in group.members}
+
+
+def free_moves(map: ShardMap) -> int:
+    """Return how many more replicas may begin to move."""
+    limit = max(sum([node.state is not NodeState.DOWN for node in map.nodes.values()]) // NODES_PER_MOVE, 2)
+    return max(limit - sum([group.move is not None for group in map.groups.values()]), 0)
 
 
 def replica_counts(groups: Iterable[Group]) -> Counter[str]:

@@ -218,7 +218,7 @@ def _advance_transit(transit: Group, target: Group, map: ShardMap) -> ShardMap:
     extra = [m.node for m in transit.members if m not in target.members]
     if not extra:
         return with_record(replace(transit, factor=len(target.members)), map)
-    if sum(group.move is not None for group in map.groups.values()) >= roles.MOVES_MAX:
+    if not roles.free_moves(map):
         return map
     source = min(extra, key=lambda node: node == transit.primary)
     return with_record(replace(transit, move=(source, lacking[0])), map)

@@ -16,7 +16,7 @@ from tests.support.maps import a_group, a_map, a_node, members_of
 
 
 def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
-    """Build a map. A group is the digits of its members, primary first. A node is a digit; a space means no zone."""
+    """Build a map. A node is a character, and a group its members, primary first. A space means no zone."""
     known = {f"n{n}": a_node(f"n{n}", zone=zones[at : at + 1].strip() or None) for at, n in enumerate(nodes)}
     records = {
         f"g{i}": a_group(

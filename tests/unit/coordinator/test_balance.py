@@ -11,7 +11,7 @@ from bus_kv.errors import MalformedRequest, ShardUnavailable
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_heartbeat
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, stored_map, to_document
-from coordinator.balance.balancer import next_steps
+from coordinator.balance.balancer import next_steps, with_balance
 from coordinator.balance.nodes import Lead, MoveReplica, ended_moves
 from tests.support.maps import EMPTY_MAP
 from tests.support.plans import draining, executed, layouts, map_of, planned, view_of, weighed
@@ -27,6 +27,29 @@ def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
 
 def test_a_replica_moves_from_a_full_node_to_an_empty_one() -> None:
     assert moves(map_of("12", "21", "12", nodes="123")) == {"g2": ("n1", "n3")}, "no primary"
+
+
+THIRTY = "abcdefghijklmnopqrstuvwxyz0123"
+
+
+def test_a_grown_cluster_moves_replicas_of_groups_without_a_common_node_together() -> None:
+    map = map_of(*["abc", "def", "ghi", "jkl"] * 2, "abc", "def", nodes=THIRTY)
+    begun = moves(map)
+    nodes = [node for id, move in begun.items() if move for node in (*map.groups[id].all_nodes, move[1])]
+    assert (len(begun), len({*nodes})) == (4, 16)
+    assert len(planned(map, view_of(map))["replicas"]) == 18, "one for each new node"
+
+
+def test_a_node_at_the_mean_keeps_its_replicas_while_fuller_ones_are_busy() -> None:
+    assert [*moves(map_of(*["ab"] * 6, "cd", "cd", nodes="abcdefgh"))] == ["g1"]
+
+
+@pytest.mark.parametrize(("nodes", "at_once"), [(12, 2), (30, 6)])
+def test_a_larger_cluster_drains_more_replicas_at_once(nodes: int, at_once: int) -> None:
+    map = draining(map_of(*["ab"] * 8, nodes=THIRTY[:nodes]), "na")
+    for _ in range(8):
+        map = with_balance(map, view_of(map), str)
+    assert sum([group.move is not None for group in map.groups.values()]) == at_once
 
 
 def test_an_even_load_stays() -> None:
