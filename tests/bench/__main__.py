@@ -44,6 +44,7 @@ from tests.bench.hot_key import measure_hot_key
 from tests.bench.idle_watches import measure_idle_watches
 from tests.bench.integrity import measure_release, measure_scrub
 from tests.bench.machines import measure_machines
+from tests.bench.many_nodes import FIRST_NODES, measure_many_nodes
 from tests.bench.move import measure_copy, measure_moves
 from tests.bench.pages import DISPLAYS, Machine, SavedRun
 from tests.bench.regions import measure_regions
@@ -69,6 +70,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "shards": (comparisons.measure_shards, _PUT_GET),
     "idle": (comparisons.measure_idle, _PUT),
     "capacity": (measure_capacity, _PUT_GET),
+    "many-nodes": (measure_many_nodes, _PUT),
     "transactions": (comparisons.measure_transactions, _PUT),
     "hot-key": (measure_hot_key, _PUT),
     "watchers": (measure_watchers, _PUT),
@@ -91,7 +93,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "regions": (measure_regions, _PUT),
 }
 """Name -> the measurement, and the workloads that it can run."""
-_READ_CPU_TIMES = ("idle", "watchers", "idle-watches", "sessions", "size", "release", "scrub", "capacity")
+_READ_CPU_TIMES = ("idle", "watchers", "idle-watches", "sessions", "size", "release", "scrub", "capacity", "many-nodes")
 
 
 async def experiment(
@@ -135,6 +137,9 @@ async def experiment(
       node, and the time from kill -9 of the primary until every shard has accepted a write.
     - capacity (Linux, Go): the CPU time per request of the busiest node and of all nodes, in --groups groups (default:
       four) and in one. Each group has three nodes and --callers. With a core per node, the first limits the capacity.
+    - many-nodes (Linux): three nodes grow to --nodes in two steps, each with a rebalance. Then a tenth are killed and a
+      third drained. A Python client and a plain caller write meanwhile, and no acknowledged write may be lost. It shows
+      the time, the failed puts and the cost of each step, and of --seconds without requests at each size.
     - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
     - hot-key: processes and tasks add to one key by `update` or `run`. It counts their attempts and failures.
     - watchers (Linux): puts with and without --watchers watchers.
@@ -203,6 +208,8 @@ async def experiment(
         raise UsageError("release takes --per-s once, in place of --callers")
     if name == "failover" and nodes < 3:
         raise UsageError("failover needs --nodes 3 or more, because it kills a node")
+    if name == "many-nodes" and nodes < 2 * FIRST_NODES:
+        raise UsageError(f"many-nodes needs --nodes {2 * FIRST_NODES} or more, because it kills and drains some")
     if name in _READ_CPU_TIMES and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
     if name == "compression" and not shutil.which("ss"):

@@ -171,6 +171,16 @@ async def test_capacity(tmp_path: Path):
 
 
 @pytest.mark.slow
+@needs_proc
+@pytest.mark.usefixtures("nats_binary")
+async def test_many_nodes(tmp_path: Path):
+    rows = await experiment(tmp_path, "many-nodes --nodes 6")
+    assert [row["step"] for row in rows] == ["idle", "join 3", "rebalance", "idle", "kill 1", "drain 2"]
+    assert [row["groups"] for row in rows] == [1, 1, 2, 2, 2, 2]
+    assert [row["failed"] for row in rows] == [0] * 6
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_floors(tmp_path: Path):
     rows = await experiment(tmp_path, "floors")
