@@ -50,6 +50,8 @@ class ErrorDetail(TypedDict, total=False):
     slice: str
     """The first slice of a reply that is larger than a message."""
     format: int
+    limit: str
+    """The rate limit of a keyspace that has caused OVERLOADED."""
 
 
 @final

@@ -12,6 +12,7 @@ from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages.heartbeat import Run
 from bus_kv.protocol.shard_map import Member, ShardMap
 from bus_kv.subjects import Subjects
+from nodes.shares import Shares
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +93,7 @@ class Context:
         self.knobs = knobs
         self.answer_within_ns = knobs.answer_within_ms * MILLISECOND_NS
         self.now_ns = 0
+        self.shares = Shares()
         self.is_running = False
         self.map = ShardMap()
         self.sizes = Sizes(config.max_payload_bytes)

@@ -43,6 +43,7 @@ from nodes.disk import NodeDisk
 from nodes.dispatch import Dispatcher
 from nodes.gateway.arrivals import default_keyspace
 from nodes.gateway.gateway import Gateway
+from nodes.gateway.ranks import keyspace_of
 from nodes.gateway.relay import Relay
 from nodes.gateway.transactions import Transactions
 from nodes.gateway.unroutable import Unroutable, can_route
@@ -66,6 +67,7 @@ from nodes.memory import Budget
 from nodes.payload import PayloadLimits
 from nodes.replica import Replica, Replicas
 from nodes.replication.local_log import Status
+from nodes.shares import HEAVIEST, REQUEST_COST
 from nodes.sql.query import SqlGateway
 from nodes.sql.source import SqlSource
 from nodes.status import reports
@@ -179,6 +181,7 @@ class NodeMachine(Context):
             self.disk_watch,
             self._scrubs,
             self.requests,
+            self.requests.large_writes,
             self.suspicions,
             self.weights,
             self.limits,
@@ -295,7 +298,7 @@ class NodeMachine(Context):
     def take_ready(self, now_ns: int) -> Ready:
         """End the turn. Most turns have little to do, so each step is skipped unless it has work."""
         self.now_ns = now_ns
-        if self.gateway.dirty or self.gateway.outbox:
+        if self.gateway.dirty or self.gateway.outbox or self.gateway.unanswered:
             self.gateway.send(now_ns)
         self.requests.operations = 0
         append = None
@@ -384,7 +387,7 @@ class NodeMachine(Context):
             self.replicas.note_deadlines(self.replicas.dirty.values())
         is_watched = self._watches.clients or self._watches.feeds.timers.next_ns < NEVER_NS
         watches_ns = self._watches.next_work_ns() if is_watched else NEVER_NS
-        if self.gateway.dirty or self.gateway.outbox:  # deferred work has caused a retry
+        if self.gateway.dirty or self.gateway.outbox or self.gateway.unanswered:
             return self.now_ns
         return min(watches_ns, self.replicas.next_ns, *map(_next_ns, self._timers))
 
@@ -413,11 +416,12 @@ class NodeMachine(Context):
         return [f"this node follows {log.primary} in group {replica.id}, epoch {epoch}"]
 
     def _keep_up(self) -> None:
-        """Close the sample if it is due, and divide the memory anew."""
+        """Close the sample if it is due, divide the memory anew, and let the costs of the keyspaces decay."""
         if self.now_ns >= self.requests.samples.end_ns:
             self.requests.samples.close(self.map, self.now_ns)
         self._upkeep_ns = min(self.now_ns + SHARE_INTERVAL_NS, self.requests.samples.end_ns)
         self.replicas.share_limits()
+        self.shares.decay(self.now_ns)
         self._log_problems()
 
     @property
@@ -451,7 +455,9 @@ class NodeMachine(Context):
     # ---- requests to any node: bkv.<verb> ----
 
     def _on_verb(self, message: Received, keyspace: str = "default") -> None:
-        if self.gateway.is_full and message.name in VERBS and VERBS[message.name].kind in ("operation", "routed"):
+        is_routed = message.name in VERBS and VERBS[message.name].kind in ("operation", "routed")
+        room = self.gateway.room
+        if is_routed and room(HEAVIEST) <= 0 and room(self.shares.rank(keyspace_of(self, message))) <= 0:
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
             self.effects += [refusal] if refusal else []
             return
@@ -479,8 +485,10 @@ class NodeMachine(Context):
             if scope is not None:
                 scope.check_request(verb, request, self.map)
         except BusKVError as error:
+            self.shares.charge(keyspace_of(self, message), REQUEST_COST, len(message.body))
             reply(error)
             return
+        self.shares.charge(keyspace_of(self, message, str(fields.get("keyspace", ""))), REQUEST_COST, len(message.body))
         if isinstance(request, InfoRequest):
             self._describe_cluster(request, scope, reply)
         elif isinstance(request, SliceRequest):
@@ -607,6 +615,7 @@ class NodeMachine(Context):
         self.weights.on_map()
         self._resize()
         self.limits.update()
+        self.requests.rates.follow_map(map)
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
         for id, node in changed_records(old.nodes, map.nodes).items():
@@ -703,6 +712,7 @@ class NodeMachine(Context):
         """Adopt the map that the log has stored."""
         self.map = self._logged_map = self.gateway.map = shard_map.from_document(document)
         self.replicas.set_format(self.map.format)
+        self.requests.rates.follow_map(self.map)
         self.weights.on_map()
 
     def start(self, now_ns: int) -> None:

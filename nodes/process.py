@@ -42,6 +42,7 @@ from bus_kv.runtime.service import Service
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.context import NodeConfig
 from nodes.gateway.arrivals import requests_in
+from nodes.gateway.ranks import by_rank
 from nodes.groups.handoff import lacks_detached_range
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
@@ -218,6 +219,7 @@ class NodeProcess:
                 "replicate": (self._subjects.group_replicate, ""),
             },
             requests_in=partial(requests_in, self._machine),
+            by_rank=partial(by_rank, self._machine),
             refuse=self._machine.requests.refuse_overloaded,
             express=self._machine.express,
             after_turn=GarbageCollector().after_turn,

@@ -247,13 +247,13 @@ class Replica:
 
     def _overload(self, request: Request) -> BusKVError | None:
         """Return why a write is refused for now. Bulk writes are refused first, and refreshes last (C15)."""
-        log, knobs, room = self.log, self._knobs, REFRESH_ROOM if request.batch.is_refresh else 1
+        log, knobs, room = self.log, self._knobs, REFRESH_ROOM if request.batch.is_refresh else request.room
         is_full = (
             log.last[SEQ] - log.applied_seq > room * knobs.tail_operations_max
             or log.tail.bytes > room * TAIL_BYTES_MAX
             or log.waiting_count > room * knobs.calls_max
         )
-        if is_full or log.tail.bytes > knobs.tail_bulk_bytes_max:
+        if is_full or log.tail.bytes > room * knobs.tail_bulk_bytes_max:
             silent = log.progress.silent_members(log.now_ns) if log.progress else []
             is_bulk = isinstance(request.query, r.ImportRequest) or request.batch.value_bytes > BULK_BYTES
             if is_full and silent:

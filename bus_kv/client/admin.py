@@ -95,6 +95,8 @@ class Administration:
         history_s: int | None = None,
         default_ttl_ms: int | None = None,
         quota_bytes: int | None = None,
+        operations_per_s: int | None = None,
+        bytes_per_s: int | None = None,
         timeout_s: float | None = None,
     ) -> CreatedKeyspace:
         """Create a keyspace. Return its settings and the ids of its `shards` once they are served.
@@ -102,7 +104,7 @@ class Administration:
         It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
         spread evenly over `shards` shards and scans are not in key order. The shards are spread over the groups
         unless `group` is given. An unused group id creates a group. `min_copies` lets QUORUM do with fewer disks than
-        a majority of the replication factor. For history, TTL and quota see `configure_keyspace`.
+        a majority of the replication factor. For the limits see `configure_keyspace`.
         """
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
@@ -117,6 +119,8 @@ class Administration:
         history_s: int | LeftOut | None = LEFT_OUT,
         default_ttl_ms: int | LeftOut | None = LEFT_OUT,
         quota_bytes: int | LeftOut | None = LEFT_OUT,
+        operations_per_s: int | LeftOut | None = LEFT_OUT,
+        bytes_per_s: int | LeftOut | None = LEFT_OUT,
         timeout_s: float | None = None,
     ) -> PublicKeyspace:
         """Change the limits of a keyspace, and return its settings. None removes a limit; the others stay.
@@ -124,7 +128,8 @@ class Administration:
         `history_s` is how long history is kept, instead of the nodes' `oplog_keep_s`. It is at least a minute, which
         watches need, even if you pass 0. Later writes without a `ttl_ms` get `default_ttl_ms`. While the keys and
         values exceed `quota_bytes`, a write that adds a key or lengthens a value raises QuotaExceeded. The size is a
-        few seconds old. Raises KeyspaceUnknown.
+        few seconds old. Each node serves `operations_per_s` keys and `bytes_per_s` of them and their values. Calls
+        beyond that are slowed down, and raise Overloaded at their timeout. Raises KeyspaceUnknown.
         """
         check_scope(keyspace, None)
         fields = {"keyspace": keyspace, **_limits_among(locals())}

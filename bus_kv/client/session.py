@@ -33,6 +33,7 @@ from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.routing.atomic import submit_atomic, wire_results
 from bus_kv.routing.peers import SendWindow
 from bus_kv.routing.pending import (
+    LATE_NS_MIN,
     READS,
     WRITES,
     Collector,
@@ -49,6 +50,8 @@ from bus_kv.subjects import Subjects
 
 TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
 STALLED = "the NATS server takes no messages; check that it runs and can be reached"
+SPREAD_FROM = 24
+"""A queue with fewer operations never waits for other groups. So a light load has no delay."""
 OUTSTANDING_MAX = 200_000
 """Operations that may wait in one client. Further ones fail with OVERLOADED."""
 MAP_FRESH_NS = 100 * MILLISECOND_NS
@@ -107,6 +110,8 @@ class Session(Router[H]):
         self._call_retries: Timers[PendingCall[H]] = Timers()
         self._call_window = SendWindow()
         """One for all calls, because NATS chooses most of their nodes."""
+        self._held: list[SendQueue[H]] = []
+        """The queues that wait for other groups. Each turn checks them again."""
         self._rerouted: list[tuple[PendingCall[H], BusKVError]] = []
         """Atomic calls that failed at their group with a retriable error. They go to a gateway next."""
         self._expiries: Timers[PendingBatch[H]] = Timers()
@@ -194,6 +199,8 @@ class Session(Router[H]):
         for call, failure in rerouted:
             call.prepare(self._knobs)
             self._retry_call(call, failure, now_ns)
+        if self._held:
+            self.dirty, self._held = self.dirty | dict.fromkeys(self._held), []
         self.send(now_ns)
         while writes := self._unfinished.take_due():
             on_result = self._unfinished.on_abort_result
@@ -269,7 +276,24 @@ class Session(Router[H]):
             self._deliver([pending.handles[i] for i in awaited], [outcomes[i] for i in awaited])
 
     def _due(self, queue: SendQueue[H], now_ns: int) -> int:
-        return 0 if self.is_stalled else queue.due(now_ns, self._knobs)
+        count = 0 if self.is_stalled else queue.due(now_ns, self._knobs)
+        is_small = count >= SPREAD_FROM and len(queue.waiting.keys) < self._knobs.client_fill_operations
+        return 0 if is_small and not queue.route.is_refresh and self._awaits_other_groups(queue, now_ns) else count
+
+    def _awaits_other_groups(self, queue: SendQueue[H], now_ns: int) -> bool:
+        """Hold a queue back while other groups have more in flight, because their callers will add to it.
+
+        Otherwise a load on four groups would make messages of a quarter of the size, and gain little from them (C2).
+        """
+        route = queue.route
+        others = [q for q in self._queues.values() if q.route.kind == route.kind and q.route.group != route.group]
+        in_flight = sum([sum(q.on_time.values()) for q in others if q.sent_ns < now_ns < q.late_ns])
+        if in_flight <= len(queue.waiting) or 0 < queue.held_until_ns <= now_ns:
+            return False
+        queue.held_until_ns = queue.held_until_ns or now_ns + max(LATE_NS_MIN, queue.latency_ns)
+        self.timers.start_by(queue.id, queue.held_until_ns, queue)
+        self._held.append(queue)
+        return True
 
     def _deliver(self, handles: Sequence[H | Slot], outcomes: Sequence[Any]) -> None:
         if handles and isinstance(handles[0], Slot):

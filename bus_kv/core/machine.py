@@ -11,14 +11,12 @@ share the next one: this is group commit.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
 from bus_kv.core.disk import Answered, Append, DeleteOldFiles, DiskQuery, Feed, NoteDamage, Trim
-from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.admin_replies import StoreServers
 from bus_kv.protocol.codec import Count, Text, TraceContext
 from bus_kv.protocol.integrity import Damage
@@ -200,6 +198,8 @@ class Replies(Struct, gc=False):
     subjects: Sequence[bytes]
     bodies: Sequence[bytes]
     headers: Mapping[str, str] = {}
+    is_light: bool = False
+    """Whether they are for a light keyspace. They then do not queue behind the replies to a flood."""
 
 
 class SendRequest(Struct):
@@ -348,22 +348,7 @@ class Machine(Protocol):
         """Whether the turn should end. Its effects are then sent, and the next turn handles the remaining events."""
 
 
-def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready:
-    """Run one turn: feed events to the machine until it is full, handle its deadline, and take its effects.
-
-    The driver and the simulator both call this. `deadline_ns` is the machine's deadline after the previous turn.
-    The caller reads `now_ns` after all events in the inbox have arrived, so no get is dated before its arrival (RL2).
-    """
-    while inbox.size:
-        machine.step(inbox.popleft(), now_ns)
-        if inbox.size and machine.is_full:
-            break
-    if deadline_ns <= now_ns:
-        machine.on_deadline(now_ns)
-    return machine.take_ready(now_ns)
-
-
-# ---- the inbox ----
+# ---- channels ----
 
 PLAIN, BATCHED = "verb", ("shard", "read", "requests")
 """The channels of requests: single requests of any client, and batches from gateways and the Python client."""
@@ -374,104 +359,3 @@ DIRECT, ENVELOPES = "direct", "envelopes"
 """The channels for all subjects of a shard on its primary, and for the requests that other nodes pass on."""
 ADDRESSED = (PLAIN, WEIGHT, DIRECT, ENVELOPES)
 """On these channels, the subject of each message decides its event (nodes/gateway/arrivals.py)."""
-BATCHED_WAIT_FACTOR = 3
-"""Batches may wait this many times longer, because refusing them wastes more work."""
-ABANDONED_FACTOR = 10
-"""After this multiple of the wait limit, the client has given up."""
-CALLS_MAX = 256
-"""A machine handles `Calls` in one step, so a longer column is cut."""
-
-
-class Inbox:
-    """The events that wait for a turn. Messages between servers come first, then requests in order of arrival.
-
-    Requests that have waited too long are refused unread. Refusing is much cheaper than executing, so under overload
-    the other requests are still answered in time.
-    """
-
-    def __init__(self, messages_max: int, wait_max_ns: int) -> None:
-        self._messages_max, self.wait_max_ns = messages_max, wait_max_ns
-        self.clear()
-
-    def clear(self) -> None:
-        self._events: deque[Event] = deque()
-        self._plain: deque[tuple[int, Received | Calls]] = deque()
-        """(time of arrival, request)"""
-        self._batched: deque[tuple[int, Received | Calls]] = deque()
-        self._open: dict[tuple[str, str, bool, str], Calls] = {}
-        """The columns that requests of the same kind can join: those added since the last turn."""
-        self.size = 0
-        """The number of events. Each request in `Calls` counts."""
-
-    def __len__(self) -> int:
-        return self.size
-
-    @property
-    def oldest_ns(self) -> int:
-        """The time at which the oldest request arrived, or NEVER_NS."""
-        return min(self._plain[0][0] if self._plain else NEVER_NS, self._batched[0][0] if self._batched else NEVER_NS)
-
-    def add(self, event: Event, now_ns: int) -> bool:
-        """Add an event other than `Calls`. Return False if the inbox is full. Only messages are refused."""
-        if type(event) is not Received:
-            self._events.append(event)
-        elif event.channel == PLAIN:
-            if self.size - len(self._events) - len(self._batched) >= self._messages_max:
-                return False
-            self._plain.append((now_ns, event))
-        elif event.channel in BATCHED:
-            if len(self._batched) >= self._messages_max:
-                return False
-            self._batched.append((now_ns, event))
-        elif len(self._events) >= 2 * self._messages_max:
-            return False
-        else:
-            self._events.append(event)
-        self.size += 1
-        return True
-
-    def add_calls(self, calls: Calls, now_ns: int) -> Calls | None:
-        """Add as many requests as fit, and return the others. The inbox may extend the lists of `calls`.
-
-        A column costs as much as ten requests. So those from the subjects of many shards and from envelopes are joined.
-        """
-        count = len(calls.bodies)
-        taken = min(count, self._messages_max - (self.size - len(self._events) - len(self._batched)))
-        self.size += taken
-        known = self._open.get(kind := (calls.verb, calls.scope, calls.is_direct, calls.keyspace))
-        if taken == count and known is not None and len(known.bodies) + count <= CALLS_MAX:
-            known.extend(calls)
-        elif taken == count <= CALLS_MAX:
-            self._plain.append((now_ns, calls))
-            self._open[kind] = calls
-        else:
-            self._plain += [(now_ns, calls.cut(at, min(at + CALLS_MAX, taken))) for at in range(0, taken, CALLS_MAX)]
-        return calls.cut(taken, count) if taken < count else None
-
-    def popleft(self) -> Event:
-        plain, batched = self._plain, self._batched
-        self._open.clear()
-        if self._events:
-            event = self._events.popleft()
-        else:
-            event = (plain if plain and (not batched or plain[0][0] < batched[0][0]) else batched).popleft()[1]
-        self.size -= len(event.bodies) if type(event) is Calls else 1
-        return event
-
-    def take_abandoned(self, now_ns: int) -> list[Received | Calls]:
-        """Remove and return requests so old that this process must have been paused."""
-        since_ns = now_ns - ABANDONED_FACTOR * self.wait_max_ns
-        return self._take_older(self._plain, since_ns) + self._take_older(self._batched, since_ns)
-
-    def take_late(self, now_ns: int) -> list[Received | Calls]:
-        """Remove and return the requests that have waited too long."""
-        batched_ns = now_ns - BATCHED_WAIT_FACTOR * self.wait_max_ns
-        return self._take_older(self._plain, now_ns - self.wait_max_ns) + self._take_older(self._batched, batched_ns)
-
-    def _take_older(self, requests: deque[tuple[int, Received | Calls]], since_ns: int) -> list[Received | Calls]:
-        late = []
-        self._open.clear()
-        while requests and requests[0][0] < since_ns:
-            late.append(request := requests.popleft()[1])
-            self.size -= len(request.bodies) if isinstance(request, Calls) else 1
-        return late

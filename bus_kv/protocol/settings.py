@@ -14,6 +14,7 @@ from bus_kv.protocol.codec import Count
 GROUPS_MAX = 64
 ROUND_TRIP_MS_MAX = 250
 PRIMARY_ZONES_MAX = 16
+RATE_LIMIT_FORMAT = 3
 FLAG = Meta(description="true or false")
 
 Policy = Annotated[str, Meta(pattern=r"^(range|hash)\Z")]
@@ -174,6 +175,24 @@ class KeyspaceLimits(Struct, kw_only=True):
         Annotated[int, Meta(gt=0)] | None,
         _limit("bytes", 1, 2**53, "above this size of keys and values, writes that grow it fail with QUOTA_EXCEEDED."),
     ] = None
+    operations_per_s: Annotated[
+        Annotated[int, Meta(gt=0)] | None,
+        _limit(
+            "operations", 1, 10**9, "each node reads and writes this many keys a second; more fail with OVERLOADED."
+        ),
+    ] = None
+    bytes_per_s: Annotated[
+        Annotated[int, Meta(gt=0)] | None,
+        _limit("bytes", 1, 2**53, "likewise for the size of the keys and values that a node reads and writes."),
+    ] = None
+
+    @property
+    def has_rate_limit(self) -> bool:
+        return bool(self.operations_per_s or self.bytes_per_s)
+
+    def rate_limits(self) -> dict[str, int]:
+        """Return those of `operations_per_s` and `bytes_per_s` that are set."""
+        return {name: per_s for name in ("operations_per_s", "bytes_per_s") if (per_s := getattr(self, name))}
 
     def limits(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in LIMITS}

@@ -245,9 +245,11 @@ class Route(NamedTuple):
     level: str | None
     """None for the keyspace's default, if `group` is empty."""
     keyspace: str = ""
-    """Set only if `group` is empty."""
+    """Set if `group` is empty. Also if the keyspace has a rate limit, because a group refuses whole batches."""
     is_refresh: bool = False
     """Refreshes have queues of their own (C15)."""
+    rank: int = 0
+    """In a gateway, light keyspaces do not queue behind heavy ones (nodes/shares.py)."""
 
 
 @dataclass(slots=True, eq=False)
@@ -267,6 +269,10 @@ class SendQueue(Generic[H]):
     """Time at which the batches in flight, or the awaited operations, become late."""
     awaited: int = 0
     """Number of operations that a gateway gathers although no batch is in flight."""
+    sent_ns: int = 0
+    """Time of its last batch."""
+    held_until_ns: int = 0
+    """While a client waits for the callers of other groups: when it gives that up."""
 
     @property
     def at_one(self) -> bool:
@@ -323,7 +329,7 @@ class SendQueue(Generic[H]):
         if now_ns >= self.late_ns:
             self.on_time.clear()
         self.in_flight += 1
-        self.awaited = 0
+        self.awaited, self.held_until_ns, self.sent_ns = 0, 0, now_ns
         self.on_time[pending.id] = len(pending.handles)
         self.late_ns = now_ns + min(max(LATE_NS_MIN, 2 * self.latency_ns), late_ns_max)
 

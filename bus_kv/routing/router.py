@@ -115,7 +115,9 @@ class Router(Generic[H]):
 
     def submit_transaction(self, group: str, keyspace: str, batch: Batch, slots: list[Slot], deadline_ns: int) -> bool:
         """Queue a single-group transaction for a multi-transaction batch. Return False if it must be sent alone."""
-        queue = self._open_queue(Route(group, TRANSACTIONS, batch.consistency))
+        assert self.map is not None
+        limited = [name for name in {keyspace, *batch.keyspaces} if self.map.keyspaces[name].has_rate_limit]
+        queue = self._open_queue(Route(group, TRANSACTIONS, batch.consistency, min(limited, default="")))
         if not queue.waiting.add_transaction(keyspace, batch, slots, deadline_ns):
             return False
         self.outstanding += len(slots)
@@ -136,7 +138,8 @@ class Router(Generic[H]):
         if self.map is None or group_range is None or not group_range.is_ok:
             return self._open_queue(Route("", kind, level, keyspace))
         settings = self.map.keyspaces[keyspace]
-        queue = self._open_queue(Route(group_range.group, kind, level or settings.consistency))
+        own = keyspace if settings.has_rate_limit else ""
+        queue = self._open_queue(Route(group_range.group, kind, level or settings.consistency, own))
         if settings.policy == "range" or (group_range.start, group_range.end) == (b"", None):
             self._last_group_range[kind, keyspace, level] = (group_range.start, group_range.end, queue)
         return queue
@@ -189,20 +192,31 @@ class Router(Generic[H]):
             check_ns = queue.late_ns if queue.late_ns > now_ns else NEVER_NS
         if queue.waiting.keys:
             self.timers.start_by(queue.id, min(check_ns, self._earliest(queue.waiting.deadlines_ns)), queue)
+        else:
+            self.timers.stop(queue.id)
 
     def _on_room(self, queue: SendQueue[H], now_ns: int) -> None:
-        """Send what has waited for the window. Refuse what would time out on its way, or nothing would succeed."""
-        arrival_ns = now_ns + min(2 * queue.latency_ns, self.timeout_ns // 2)
-        if queue.waiting.keys and self._earliest(queue.waiting.deadlines_ns) <= arrival_ns:
-            late = queue.take_expired(arrival_ns)
-            self._finish(late, Overloaded("too many large writes were ahead of this one; send it again"))
+        """Send what has waited for the window."""
+        self._refuse_late(queue, now_ns + min(2 * queue.latency_ns, self.timeout_ns // 2))
         self._send_waiting(queue, now_ns)
+
+    def _refuse_late(self, queue: SendQueue[H], arrival_ns: int) -> None:
+        """Refuse the operations that would time out on their way. Otherwise nothing in a long queue would succeed."""
+        if queue.waiting.keys and self._earliest(queue.waiting.deadlines_ns) <= arrival_ns:
+            self._finish(queue.take_expired(arrival_ns), too_many_large_writes())
 
     def _take_batch(self, queue: SendQueue[H], count: int) -> PendingBatch[H]:
         """Take up to `count` operations that fit into one message, and number the writes."""
         sizes = self.sizes.shared
         count = min(count, self._knobs.client_batch_operations_max, sizes.operations)
-        count = queue.waiting.fitting(count, sizes.batch)
+        bytes_max = sizes.batch
+        if queue.route.keyspace and self.map and (limits := self.map.keyspaces.get(queue.route.keyspace)):
+            # A group admits a whole batch. So a larger one would block its keyspace for more than a second.
+            count, bytes_max = (
+                min(count, limits.operations_per_s or count),
+                min(bytes_max, limits.bytes_per_s or bytes_max),
+            )
+        count = queue.waiting.fitting(count, bytes_max)
         pending = queue.take(count)
         if queue.route.kind == WRITES:
             pending.batch.client, pending.batch.numbers = self._next_request_ids(count)
@@ -268,7 +282,9 @@ class Router(Generic[H]):
                 [shard] = pending.select([0]).shards()
                 self._send_message(self._subjects.shard_read(shard), fields, [pending])
                 continue
-            if message and (room < size or len(message) == MESSAGE_BATCHES_MAX):
+            # A busy node ranks a message by its first batch.
+            is_other_rank = self._is_gateway and message and _rank_of(pending) != _rank_of(next(iter(message)))
+            if message and (room < size or len(message) == MESSAGE_BATCHES_MAX or is_other_rank):
                 self._send_message(subject, {"requests": [*message.values()]}, [*message])
                 message, room = {}, self.sizes.message
             message[pending] = fields
@@ -432,7 +448,7 @@ class Router(Generic[H]):
                 rest.deadlines_ns = [
                     ns if type(ns) is Deadline else now_ns + self.timeout_ns for ns in rest.deadlines_ns
                 ]
-            self._dispatch(rest, now_ns)
+            self._continue(rest, now_ns)
 
     def _on_late_reply(self, pending: PendingBatch[H], reply: Reply, now_ns: int) -> None:
         """Accept an abandoned attempt's reply if nothing in it failed. Otherwise a slow node would complete nothing."""
@@ -697,6 +713,10 @@ class Router(Generic[H]):
         """Return the operations that may be sent now, after failing or postponing the others."""
         return pending
 
+    def _continue(self, rest: PendingBatch[H], now_ns: int) -> None:
+        """Send the operations that did not fit into a reply."""
+        self._dispatch(rest, now_ns)
+
     def _is_bulk(self, handle: H | Slot) -> bool:
         """Return whether the operation is part of a call for any number of keys."""
         return False
@@ -710,6 +730,14 @@ class Router(Generic[H]):
 
     def _on_unreadable(self, error: Exception) -> None:
         """Observe a malformed response."""
+
+
+def too_many_large_writes() -> Overloaded:
+    return Overloaded("too many large writes were ahead of this one; send it again")
+
+
+def _rank_of(pending: PendingBatch[Any]) -> int | None:
+    return pending.queue.route.rank if pending.queue else None
 
 
 def shard_of(key: bytes, keyspace: str, map: ShardMap) -> Shard:

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 from bus_kv.core import machine as m
 from bus_kv.core.disk import Append, DiscardedRead, Failed, LogRead, StateEffect, Trim
+from bus_kv.core.inbox import ByRank, Inbox, turn
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
@@ -23,8 +24,12 @@ from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus, Subscription
 log = logging.getLogger("bus_kv")
 
 LATE_NS = 50 * MILLISECOND_NS
+SOON_NS = 30 * MILLISECOND_NS
+"""A timer that would fire within this time, and too early, is reset. A needless turn costs as much as thirty resets."""
+ROUNDED_FROM_NS = 3 * MILLISECOND_NS
+"""uvloop counts whole milliseconds. A timer that fires early is followed by empty turns, so a long one is set late."""
 LATE_PAUSE_S = 0.002
-_NOTHING = m.Inbox(0, 0)
+_NOTHING = Inbox(0, 0)
 _LOG_READS = (LogRead, DiscardedRead)
 
 
@@ -68,6 +73,7 @@ class Driver:
         state: State | None = None,
         subjects: dict[str, tuple[Callable[[str], str], str]] | None = None,
         requests_in: Callable[[m.Messages], list[m.Received | m.Calls]] | None = None,
+        by_rank: ByRank | None = None,
         refuse: Callable[[m.Received | m.Calls], m.Publish | m.Replies | None] | None = None,
         express: Callable[[m.Received], m.Publish | None] | None = None,
         after_turn: Callable[[], None] = lambda: None,
@@ -81,6 +87,7 @@ class Driver:
         - `refreshes`: yet another connection, and the starts of the subjects whose requests arrive on it.
         - `subjects`: for `Subscribe`, channel -> (function from name to subject, queue group).
         - `requests_in`: returns the events for messages on the channels ADDRESSED.
+        - `by_rank`: decides which requests go first if many wait.
         - `refuse`: replies to a request that finds the inbox full or has waited too long.
         - `express`: replies to a message that must not wait for a turn, such as a probe.
         - `after_turn`: called when a turn's effects are performed.
@@ -98,12 +105,13 @@ class Driver:
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
         self._trace, self._failovers = trace, failovers
         self._on_stalled, self._is_stalled = on_stalled, False
-        self._inbox = m.Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
+        self._inbox = Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS, by_rank)
         self._loop = asyncio.get_running_loop()
         self._running: asyncio.Future[m.Halt] | None = None
         """What `run` waits for. Turns run only meanwhile."""
         self._next_turn: asyncio.Handle | asyncio.Task[None] | None = None
         """What will start the next turn, if one is scheduled."""
+        self._resuming: asyncio.Task[None] | None = None
         self._is_woken = False
         """Whether the machine was called directly since the last turn."""
         self._has_skipped = False
@@ -114,7 +122,7 @@ class Driver:
         """If the next turn begins after this time, the process was paused."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER_NS
-        """When the timer fires. It is not reset if the deadline moves later, which is the common case."""
+        """When the timer fires. If the deadline moves later, which is the common case, it is reset only when near."""
         self._turned = asyncio.Event()
         self._subscriptions: dict[tuple[str, str], Subscription] = {}
         self._leaving: dict[NatsBus, list[Subscription]] = {}
@@ -165,14 +173,11 @@ class Driver:
         def on_messages(messages: m.Messages) -> None:
             now_ns = self._clock.now_ns()
             for event in read(messages):
-                if isinstance(event, m.Calls):
-                    if (refused := self._inbox.add_calls(event, now_ns)) is not None:
-                        self._refuse_all([refused])
-                elif event.reply and self._express is not None and (answer := self._express(event)) is not None:
+                if type(event) is m.Received and event.reply and self._express and (answer := self._express(event)):
                     self._perform(answer)
                     self._bus.write()
-                elif not self._inbox.add(event, now_ns):
-                    self._refuse_all([event])
+                elif refused := self._inbox.add(event, now_ns):
+                    self._refuse_all(refused)
 
         bus, is_spare, gathers = self._bus_of(channel, subject), channel == m.WEIGHT, channel in m.ADDRESSED
         return bus.listen(subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=gathers)
@@ -222,7 +227,7 @@ class Driver:
             self._late_ns, self._next_turn = NEVER_NS, self._loop.call_later(LATE_PAUSE_S, self._on_scheduled)
             return
         try:
-            if inbox.oldest_ns < now_ns - inbox.wait_max_ns:
+            if inbox.size and inbox.oldest_ns < now_ns - inbox.wait_max_ns:
                 self._refuse_all(inbox.take_abandoned(now_ns))
             # Callers that have just got their replies send again at once. Otherwise requests stay bunched together, and
             # the client and the node alternately wait for each other.
@@ -233,8 +238,11 @@ class Driver:
                 running.set_result(self.halt)
             elif inbox.size:
                 self._refuse_all(inbox.take_late(self._clock.now_ns()))
-                self._deadline_ns = self.machine.next_deadline_ns()
-                self._schedule()
+                if inbox.is_stalled and inbox.size == inbox.heavy:
+                    self._run_deferred()
+                else:
+                    self._deadline_ns = self.machine.next_deadline_ns()
+                    self._schedule()
             elif has_appended and self.machine.has_deferred:
                 self._loop.call_soon(self._run_deferred)  # let the log's thread start its fsync first
                 self._sleep()
@@ -243,9 +251,9 @@ class Driver:
         except Exception as error:
             running.set_exception(error)
 
-    def _turn(self, inbox: m.Inbox, now_ns: int) -> bool:
+    def _turn(self, inbox: Inbox, now_ns: int) -> bool:
         """Run the machine and perform its effects. Return whether it has appended to the log."""
-        ready = m.turn(self.machine, inbox, now_ns, self._deadline_ns)
+        ready = turn(self.machine, inbox, now_ns, self._deadline_ns)
         reads: list[LogRead | DiscardedRead] = []
         for effect in ready.effects:
             if isinstance(effect, _LOG_READS):
@@ -282,11 +290,13 @@ class Driver:
         deadline_ns = self._deadline_ns = self.machine.next_deadline_ns()
         now_ns = self._clock.now_ns()
         self._late_ns = max(deadline_ns, now_ns) + LATE_NS
-        if deadline_ns < self._timer_ns:
+        if deadline_ns < self._timer_ns or self._timer_ns < min(deadline_ns, now_ns + SOON_NS):
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_ns = deadline_ns
-            self._timer = self._loop.call_later(max(deadline_ns - now_ns, 0) / 1e9, self._on_timer)
+            self._timer_ns, delay_ns = deadline_ns, max(deadline_ns - now_ns, 0)
+            if delay_ns > ROUNDED_FROM_NS:
+                delay_ns += MILLISECOND_NS
+            self._timer = self._loop.call_later(delay_ns / 1e9, self._on_timer) if deadline_ns < NEVER_NS else None
 
     def _on_timer(self) -> None:
         self._timer, self._timer_ns = None, NEVER_NS
@@ -301,7 +311,8 @@ class Driver:
             case m.Replies():
                 # The machine knows only the max_payload of the first connection.
                 is_small = max(map(len, effect.bodies), default=0) < MAX_PAYLOAD_BYTES_MIN - HEADERS_BYTES
-                (self._requests if is_small else self._bus).queue_all(effect.subjects, effect.bodies, effect.headers)
+                bus = self._requests if is_small and not effect.is_light else self._bus
+                bus.queue_all(effect.subjects, effect.bodies, effect.headers)
             case m.SendRequest():
                 self._bus.ask(effect.correlation, effect.subject, effect.body, effect.headers)
             case m.StoreGet(correlation, key):
@@ -338,9 +349,19 @@ class Driver:
         self._write()
 
     def _write(self) -> None:
-        """Write to the sockets. If a server lags behind, pause the turns, so that the inbox limits the output too."""
+        """Write to the sockets. If a server lags behind, pause the turns, so that the inbox limits the output too.
+
+        The connection for requests pauses only heavy ones. Its callers can slow it down, by reading their replies late.
+        """
         for bus in self._buses:
-            if bus.unsent and bus.write() and not self._is_stalled:
+            if not bus.unsent:
+                continue
+            is_lagging = bus.write()
+            if bus is self._requests and bus is not self._bus:
+                self._inbox.is_stalled = is_lagging
+                if is_lagging and self._resuming is None:
+                    self._resuming = self._spawn(self._resume_when_written())
+            elif is_lagging and not self._is_stalled:
                 self._is_stalled, written = True, self._spawn(self._turn_when_written(bus))
                 if self._on_stalled is not None:
                     self._on_stalled(True)
@@ -348,6 +369,11 @@ class Driver:
                 if self._next_turn is not None:
                     self._next_turn.cancel()
                 self._next_turn = written
+
+    async def _resume_when_written(self) -> None:
+        await self._requests.written()
+        self._inbox.is_stalled, self._resuming = False, None
+        self._schedule()
 
     async def _turn_when_written(self, bus: NatsBus) -> None:
         await bus.written()

@@ -8,8 +8,9 @@ from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, Precon
 from bus_kv.protocol.admin import CreateKeyspaceRequest, CreateShardRequest, SettingsRequest
 from bus_kv.protocol.autoscaling import node_range, place_of
 from bus_kv.protocol.batch import check_keys
+from bus_kv.protocol.format import require_format
 from bus_kv.protocol.ranges import HASH_BYTES
-from bus_kv.protocol.settings import KEYSPACE_SETTINGS
+from bus_kv.protocol.settings import KEYSPACE_SETTINGS, RATE_LIMIT_FORMAT
 from bus_kv.protocol.shard_map import Group, Keyspace, Node, Shard, ShardMap, majority
 
 
@@ -56,6 +57,8 @@ def keyspace_settings(request: SettingsRequest, now: Keyspace, map: ShardMap) ->
     if given.get("min_copies") == 0:
         given["min_copies"] = None
     wanted = structs.replace(now, **given)
+    if wanted.has_rate_limit:
+        require_format(map.format, RATE_LIMIT_FORMAT, "a rate limit")
     if factor > now.replication_factor and wanted.min_quorum > max(now.min_quorum, nodes):
         raise PreconditionFailed(
             f"with replication_factor {factor}, QUORUM needs {wanted.min_quorum} nodes, and the cluster has "

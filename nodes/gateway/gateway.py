@@ -7,6 +7,7 @@ replica does not go over the bus.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import compress, filterfalse, groupby
@@ -15,6 +16,7 @@ from typing import Any
 
 from bus_kv.core.counters import OK
 from bus_kv.core.effects import Effects
+from bus_kv.core.inbox import HEAVY
 from bus_kv.core.machine import PLAIN, Calls, Publish, Received, Replies, SendRequest
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, WrongShard
@@ -40,21 +42,25 @@ from bus_kv.routing.pending import (
     SendQueue,
     Slot,
 )
-from bus_kv.routing.router import Router, no_keyspace
+from bus_kv.routing.router import Router, no_keyspace, too_many_large_writes
 from nodes.context import Context
 from nodes.gateway.calls import Caller, PlainCaller, decode_calls, encode_results
 from nodes.gateway.pages import Page
+from nodes.gateway.ranks import calls_by_rank
 from nodes.groups.requests import Requests
 from nodes.groups.scope import SubjectScope
 from nodes.kv.request import GroupResult, ReplyTo, Request
 from nodes.payload import PayloadLimits
 from nodes.replica import Replicas
+from nodes.shares import HEAVIEST, ROOMS
 
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
-COMMIT_DELAY_FROM, COMMIT_DELAY_UNTIL, COMMIT_DELAY_NS_MAX = 24, 128, 5 * MILLISECOND_NS
-"""After a batch of at least 24 writes, a queue waits until 128 have gathered, but for at most 5 ms."""
+SHARED_BATCH_MAX = 384
+"""Writes in a batch while several keyspaces use the node. The others wait for each step of a batch, on every member."""
+COMMIT_DELAY_FROM, COMMIT_DELAY_UNTIL, COMMIT_DELAY_NS_MAX = 24, 128, 20 * MILLISECOND_NS
+"""After a batch of at least 24 writes, a queue waits until 128 have gathered, but for at most 20 ms."""
 
 
 class Gateway(Router[Caller]):
@@ -84,6 +90,8 @@ class Gateway(Router[Caller]):
         """The adaptive limit of concurrent operations."""
         self._reduced_ns = 0
         """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
+        self.unanswered: deque[PendingBatch[Caller]] = deque()
+        """Gets that did not fit into the reply of a local replica. One such batch continues in each turn."""
         self.start_transaction: Callable[[DataRequest, tuple[str, int], Respond], None]
         """Starts a transaction that spans groups. Set by the node."""
         self.start_alone: Callable[[Received, str], None]
@@ -93,14 +101,20 @@ class Gateway(Router[Caller]):
 
     def accept(self, calls: Calls, now_ns: int) -> None:
         """Decode a column of plain requests and route it. Each request gets exactly one reply."""
+        if calls.verb == "refresh":
+            self._accept(calls, REFRESH_ROOM * self._knobs.calls_max - self.outstanding, now_ns)
+        elif (room := self.room(HEAVIEST)) >= len(calls.bodies):
+            self._accept(calls, room, now_ns)
+        else:
+            for rank, part in calls_by_rank(self._node, calls):
+                self._accept(part, self.room(rank), now_ns)
+
+    def _accept(self, calls: Calls, room: int, now_ns: int) -> None:
         count = len(calls.bodies)
-        room = ceil(self._operations_max) - self.outstanding if self._bytes <= self._knobs.parked_bytes_max else 0
-        if is_refresh := calls.verb == "refresh":
-            room = REFRESH_ROOM * self._knobs.calls_max - self.outstanding
         if room < count:  # refuse before the cost of decoding
             self._effects.append(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
             if room > 0:
-                self.accept(calls.cut(0, room), now_ns)
+                self._accept(calls.cut(0, room), room, now_ns)
             return
         try:
             scope = SubjectScope.parse(calls.scope) if calls.scope else None
@@ -118,12 +132,13 @@ class Gateway(Router[Caller]):
             self._set_reply_options(calls, columns, codecs, now_ns)
         columns.deadlines_ns = [now_ns + self.timeout_ns] * count
         self.outstanding += count
-        self._bytes += sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))
+        size = sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))
+        self._bytes += size
         self._requests.operations += count
-        for route, part in self._routes(columns, levels):
-            if route.kind == READS and self._read_here(route, part):
+        for route, part in self._routes(columns, levels, size):
+            if route.kind == READS and not route.keyspace and self._read_here(route, part):
                 continue
-            queue = self._open_queue(route._replace(is_refresh=True) if is_refresh else route)
+            queue = self._open_queue(route._replace(is_refresh=True) if calls.verb == "refresh" else route)
             queue.waiting.add(part)
             self.dirty[queue] = None
 
@@ -148,12 +163,16 @@ class Gateway(Router[Caller]):
                 to.span = self._tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})
                 columns.traces.append((i, i + 1, to.span.context))
 
-    def _routes(self, columns: Columns[Caller], levels: list[str]) -> list[tuple[Route, Columns[Caller]]]:
-        """Divide the operations by queue. Operations on one key keep their order."""
+    def _routes(self, columns: Columns[Caller], levels: list[str], size: int) -> list[tuple[Route, Columns[Caller]]]:
+        """Charge the keyspaces, and divide the operations by queue. Operations on one key keep their order."""
         keyspace, count = columns.keyspaces[0], len(levels)
+        if has_one_keyspace := columns.keyspaces.count(keyspace) == count:
+            self._node.shares.charge(keyspace, count, size)
+        else:
+            self._node.shares.charge_each(columns.keyspaces, columns.values)
         ranges = self._node.map.group_ranges_of(columns.keyspaces, columns.keys)
         kind = NAMED_WRITES if columns.clients else WRITES if columns.kinds else READS
-        are_alike = columns.keyspaces.count(keyspace) == levels.count(levels[0]) == count and all(columns.clients)
+        are_alike = has_one_keyspace and levels.count(levels[0]) == count and all(columns.clients)
         if are_alike and (ranges.count(ranges[0]) == count or len({each and each[2:] for each in ranges}) == 1):
             return [(self._route(keyspace, ranges[0], kind, levels[0]), columns)]
         kinds = [NAMED_WRITES if client else WRITES for client in columns.clients] or [kind] * count
@@ -170,8 +189,13 @@ class Gateway(Router[Caller]):
         return parts
 
     def _route(self, keyspace: str, range_: GroupRange | None, kind: int, level: str) -> Route:
-        level = level or self._node.map.keyspaces[keyspace].consistency
-        return Route(range_.group, kind, level) if range_ and range_.is_ok else Route("", kind, level, keyspace)
+        settings = self._node.map.keyspaces[keyspace]
+        level = level or settings.consistency
+        if not (range_ and range_.is_ok):
+            return Route("", kind, level, keyspace)
+        own = keyspace if settings.has_rate_limit else ""
+        # Equal keyspaces alternate between the two highest ranks. They share a queue, so that their batches are large.
+        return Route(range_.group, kind, level, own, rank=min(self._node.shares.rank(keyspace), HEAVY))
 
     def _read_here(self, route: Route, gets: Columns[Caller]) -> bool:
         """Pass gets to the local replica, without queue, outbox and timer. Return False if it does not serve them."""
@@ -190,7 +214,7 @@ class Gateway(Router[Caller]):
 
     def start(self, request: DataRequest | ShardRequest, now_ns: int, respond: Respond, trace: str = "") -> None:
         """Route a request. `respond` is called exactly once."""
-        if self.is_full:
+        if self.room(self._node.shares.rank(request.keyspace)) <= 0:
             respond(Overloaded("this node has too many requests in progress; send it again"))
             return
         keyspace = self._node.map.keyspaces.get(request.keyspace)
@@ -263,10 +287,12 @@ class Gateway(Router[Caller]):
     def is_busy(self) -> bool:
         return self.outstanding > 0
 
-    @property
-    def is_full(self) -> bool:
-        is_at_limit = self.outstanding >= self._operations_max
-        return is_at_limit or self._bytes > self._knobs.parked_bytes_max
+    def room(self, rank: int) -> int:
+        """Return how many more operations of this rank may be in progress. It can be negative."""
+        factor, knobs = ROOMS[rank], self._knobs
+        if self._bytes > factor * knobs.parked_bytes_max:
+            return 0
+        return ceil(self._operations_max + (factor - 1) * knobs.calls_max) - self.outstanding
 
     def _adapt(self, since_ns: int, is_refused: bool) -> None:
         """Adjust the concurrency limit to the primaries' capacity, because refusing a request also costs them time."""
@@ -278,6 +304,24 @@ class Gateway(Router[Caller]):
             self._operations_max = max(used * REDUCTION, OPERATIONS_MIN)
 
     # ---- hooks of the router ----
+
+    def send(self, now_ns: int) -> None:
+        if self.unanswered:
+            rest = self.unanswered.popleft()
+            if rest.deadlines_ns[0] < now_ns + self.timeout_ns // 4:
+                self._finish(rest, Overloaded("too many large reads were ahead of this one; send it again"))
+            else:
+                self._dispatch(rest, now_ns)
+        super().send(now_ns)
+
+    def _continue(self, rest: PendingBatch[Caller], now_ns: int) -> None:
+        """A local replica answers at once. Without a pause, a column of large values would be one long turn."""
+        if not rest.is_read or self._requests.operations < self._knobs.turn_operations_max:
+            self._dispatch(rest, now_ns)
+        elif self._node.shares.rank(rest.keyspace) < HEAVY:
+            self.unanswered.appendleft(rest)
+        else:
+            self.unanswered.append(rest)
 
     def _request(self, subject: str, body: bytes) -> int:
         correlation = self._effects.next_correlation()
@@ -309,18 +353,27 @@ class Gateway(Router[Caller]):
 
         A batch at ALL may wait for the slowest member, so nothing gathers behind it.
         """
+        is_late = queue.waiting.deadlines_ns[0] <= now_ns + self.timeout_ns // 2
+        if is_late and queue.route.kind != TRANSACTIONS and queue.next_bytes > self.sizes.batch:
+            # One at a time while there is time. Refused callers send again at once, and a crowd would fill the socket.
+            self._finish(queue.take(1), too_many_large_writes())
+            self._refuse_late(queue, now_ns + self.timeout_ns // 3)
         count, route = len(queue.waiting.keys), queue.route
         is_gathering = (queue.on_time or count < queue.awaited) and now_ns < queue.late_ns
-        return 0 if is_gathering and route.kind in (WRITES, NAMED_WRITES) and route.level != "all" else count
+        if route.kind not in (WRITES, NAMED_WRITES) or route.level == "all":
+            return count
+        if count > SHARED_BATCH_MAX and len(self._node.shares.costs) > 1 and not self._node.map.round_trip_ms:
+            count = SHARED_BATCH_MAX
+        return 0 if is_gathering else count
 
     def _delay_next_batch(self, queue: SendQueue[Caller], answered: PendingBatch[Caller]) -> None:
         """Let the callers of a large batch join the next one, because most of them write again at once.
 
-        The wait is at most half the time that the batch took, as PostgreSQL's manual advises for `commit_delay`.
+        This is PostgreSQL's `commit_delay`. The wait is at most the time that the batch took.
         """
         now_ns = self._node.now_ns
         queue.awaited = min(len(queue.waiting) + len(answered.handles), COMMIT_DELAY_UNTIL)
-        queue.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, COMMIT_DELAY_NS_MAX)
+        queue.late_ns = now_ns + min(now_ns - answered.sent_ns, COMMIT_DELAY_NS_MAX)
 
     def _take_batch(self, queue: SendQueue[Caller], count: int) -> PendingBatch[Caller]:
         pending = super()._take_batch(queue, count)
@@ -391,7 +444,8 @@ class Gateway(Router[Caller]):
 
     def _report(self, pending: PendingBatch[Caller], outcomes: Sequence[Any]) -> None:
         first = pending.handles[0]
-        self._adapt(pending.deadlines_ns[0] - self.timeout_ns, isinstance(outcomes[0], Overloaded))
+        is_refused = isinstance(outcomes[0], Overloaded) and "limit" not in outcomes[0].detail
+        self._adapt(pending.deadlines_ns[0] - self.timeout_ns, is_refused)
         if not isinstance(first, PlainCaller):
             self._report_each(pending, outcomes, range(len(outcomes)))
             return
@@ -406,7 +460,9 @@ class Gateway(Router[Caller]):
         for (kind, deadline_ns), run in groupby(calls):
             took_ns = self._node.now_ns - (deadline_ns - self.timeout_ns)
             self._requests.endpoints[KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
-        self._effects.append(Replies(subjects, outcomes))
+        shares = self._node.shares
+        is_light = len(shares.costs) > 1 and shares.rank(pending.keyspace) < HEAVY
+        self._effects.append(Replies(subjects, outcomes, is_light=is_light))
 
     def _report_each(self, pending: PendingBatch[Caller], outcomes: Sequence[Any], positions: Iterable[int]) -> None:
         for i in positions:

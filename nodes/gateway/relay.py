@@ -102,9 +102,14 @@ class Relay(TimedComponent):
         for i, primary in enumerate(primaries):
             positions[own if i in staying else primary].append(i)
         kept: list[int] = []
+        relayed: list[int] = []
         for primary, chosen in positions.items():
             if primary in ("", own) or not self._try_to_relay(primary, calls.select(chosen)):
                 kept += chosen
+            else:
+                relayed += chosen
+        if relayed:  # the gateway charges for the others
+            node.shares.charge_each([*map(keyspaces.__getitem__, relayed)], ())
         if kept:
             self._gateway.accept(calls.select(sorted(kept)), node.now_ns)
         return primaries

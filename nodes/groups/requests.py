@@ -28,6 +28,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, TypeAlias
 
 from bus_kv.core.counters import OK, Durations, Endpoint
@@ -47,7 +48,7 @@ from bus_kv.errors import (
     ValueTooLarge,
     WrongShard,
 )
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol import verbs
@@ -87,6 +88,8 @@ from bus_kv.subjects import is_id
 from nodes.context import Context
 from nodes.disk import NodeDisk
 from nodes.groups.handoff import check_given
+from nodes.groups.large_writes import LargeWrites
+from nodes.groups.rates import Rates, page_size
 from nodes.groups.scope import SubjectScope
 from nodes.groups.slices import Slices
 from nodes.kv.limits import DEFAULT_TTL_BYTES
@@ -95,6 +98,7 @@ from nodes.payload import PayloadLimits
 from nodes.replica import Replicas
 from nodes.replication.log import ReplicatedLog
 from nodes.samples import UNSERVED, Samples
+from nodes.shares import BYTES_PER_COST, ROOMS
 
 AnyReply: TypeAlias = VerbReply | GroupReply | ColumnarReply
 
@@ -126,8 +130,9 @@ class Requests:
         self.durations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)
         """Requests to the local replicas, by operation, consistency level and outcome."""
         self.samples = Samples(self.durations, self.endpoints)
+        self.rates, self.large_writes = Rates(self._node), LargeWrites(self._node)
         self.operations = 0
-        """Operations admitted in this turn."""
+        """The cost of this turn so far: the operations that were admitted, and the bytes that were read."""
         self.replies: dict[tuple[str, Codec], list[tuple[int, bytes]]] = {}
         """Replies that will share messages at the end of the turn: (subject, codec) -> [(index, body)]."""
         self.timers = Timers[Request]()
@@ -241,10 +246,10 @@ class Requests:
         try:
             if request.query is None and not request.is_checked:
                 _check_batch(request, node.sizes)
-                if request.batch.atomic and not request.batch.is_multi_txn and request.raw:
-                    request.deadline_ns += request.batch.extra_time_ns  # as its sender does
             if scope is not None:
                 scope.check_batch(request.batch)
+            if len(node.shares.costs) > 1 and self._yields(group, keyspace, request):
+                return
             self._observe(group, keyspace, request)
             # A get at ONE depends on what is applied. `Replica.submit` applies for all other requests.
             replica = self._replicas.try_use(group) if request.epoch is None else self._replicas.get(group)
@@ -258,7 +263,9 @@ class Requests:
                 # A delete_prefix skips lost ranges, and no client may see the keyspace as empty (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
             self._check_min_quorum(replica.log, keyspace, request)
+            request.keyspace, request.keyspaces = keyspace, request.batch.keyspaces
             add_prefixes(request, keyspace, node.map.keyspaces)
+            self._charge(request)
             untimed = len(request.batch.keys) - len(request.batch.ttls_ms) if replica.store.limits else 0
             if len(request.raw) + DEFAULT_TTL_BYTES * untimed > node.sizes.batch:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
@@ -279,6 +286,25 @@ class Requests:
         request.may_gather = request.is_memory_only and request.batch.consistency == "quorum"
         if replica.submit(request):
             self._replicas.dirty[group] = replica
+
+    def _yields(self, group: str, keyspace: str, request: Request) -> bool:
+        """Give a write the room of its lightest keyspace. Return whether it waits for its turn. Raises Overloaded."""
+        batch = request.batch
+        if batch.is_read or not (keyspace or batch.keyspaces) or group not in self._replicas:
+            return False
+        rank = min(map(self._node.shares.rank, {*batch.keyspaces} or {keyspace}))
+        request.room, request.is_checked = ROOMS[rank], True
+        return self.large_writes.holds(group, rank, request, partial(self.admit, group, keyspace, request))
+
+    def _charge(self, request: Request) -> None:
+        """Count a request for its keyspaces. Raises Overloaded for a rate limit."""
+        shares, keyspaces = self._node.shares, request.keyspaces
+        if keyspaces:
+            shares.charge_each(keyspaces, request.batch.values)
+        else:
+            shares.charge(request.keyspace, len(request.batch.keys) or 1, len(request.raw))
+        if self.rates.buckets:
+            self.rates.admit(request)
 
     def _check_min_quorum(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
         """Refuse a request at QUORUM or ALL if too few disks would stand behind its reply (R13).
@@ -362,6 +388,8 @@ class Requests:
             if isinstance(result, dict):
                 strip_prefixes(result)
 
+        if request.round_of or request.timer or self.rates.buckets or (type(result) is BatchReply and result.values):
+            self._charge_reply(request, result)
         if request.counted_as is not None:
             verb, level, count = request.counted_as
             took_ns, failed = node.now_ns - request.admitted_ns, 0
@@ -391,6 +419,22 @@ class Requests:
         if request.span is not None:
             code = result.code if isinstance(result, BusKVError) and "cold" not in result.detail else ""
             self._tracer.end(request.span, code)
+
+    def _charge_reply(self, request: Request, result: GroupResult) -> None:
+        """Count a reply for its keyspaces. A large one also counts toward the size of this turn."""
+        if request.round_of:
+            self.large_writes.on_reply(request.round_of)
+        if self.rates.buckets:
+            self.rates.settle(request, result)
+        values = result.values or () if isinstance(result, BatchReply) else ()
+        size = page_size(result)[1] if isinstance(result, dict) else sum(map(len, filter(None, values)))
+        if size <= BULK_BYTES:
+            return
+        self.operations += size // BYTES_PER_COST
+        if request.keyspaces and values:
+            self._node.shares.charge_values(request.keyspaces, values)
+        else:
+            self._node.shares.charge(request.keyspace, 0, size)
 
     def send(self, to: ReplyTo, result: AnyReply | bytes | BusKVError) -> None:
         """Encode a reply and queue it for the end of the turn. The replies to all verbs pass here too."""
@@ -518,8 +562,11 @@ def _check_fields(fields: dict[str, object], any_member: bool) -> None:
 
 
 def _check_batch(request: Request, sizes: Sizes) -> None:
+    """Raise for an invalid batch, and set what follows from a valid one."""
     batch = request.batch
     b.check_batch(batch, sizes)
+    if batch.atomic and not batch.is_multi_txn and request.raw:
+        request.deadline_ns += batch.extra_time_ns  # as its sender does
     if TXN_STEP in batch.kinds:
         check_steps(batch)
     if batch.kinds == bytes([DECIDE, ABORT]) and any(batch.values[1:]):

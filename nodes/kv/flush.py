@@ -109,8 +109,8 @@ class Flusher:
         self._delay_until_ns = 0
         self.interval_ns = knobs.flush_interval_ms * MILLISECOND_NS
         self._offset_ns = int(self.interval_ns * phase)
-        self._size_factor = 1 + phase
-        """Scales `flush_bytes` for the first flush, which staggers the members under heavy load too."""
+        self._size_factor = self._first_size_factor = 1 + phase
+        """Scales `flush_bytes` for the first flush of a heavy load, which staggers the members then too."""
         self._barriers: list[tuple[int, Callable[[], None]]] = []
         self._kept: deque[tuple[int, int]] = deque()
         """(last seq, bytes) of the entries in the log, oldest first."""
@@ -147,7 +147,7 @@ class Flusher:
             return
         self._barriers.append((self.end.last, on_done))
 
-    def is_full(self, room: int = 1) -> bool:
+    def is_full(self, room: float = 1) -> bool:
         """Return whether the backlog is so large that writes must be refused. `room` multiplies the limit."""
         return self.bytes * self.replicas > room * self._unflushed_bytes_max
 
@@ -186,7 +186,8 @@ class Flusher:
         assert not self._busy, "F1: flushes reach the disk one at a time, in log order"
         taken, flushed_bytes = self._take()
         batches = [logged for entry in taken for logged in entry.batches]
-        self._busy, self._size_factor = True, 1
+        is_heavy = flushed_bytes * self.replicas >= self._due_bytes
+        self._busy, self._size_factor = True, 1 if is_heavy else self._first_size_factor
         if not self._waiting:
             self._since_ns = None
             records = self._table.freeze()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b, shake_128
 from itertools import repeat
@@ -71,6 +71,15 @@ class Request(Struct):
     """Whether these writes at QUORUM come from a gateway's send queue, and may wait once for the entry in flight."""
 
     # Set during processing, and read by `Requests.reply`.
+    keyspace: str = ""
+    keyspaces: Sequence[str] = ()
+    """As in the batch, before its keys became tokens."""
+    room: float = 1
+    """The factor for the limits of the group's queues (nodes/shares.py)."""
+    round_of: str = ""
+    """The group, if `LargeWrites` waits for the reply."""
+    is_charged: bool = False
+    """Whether `Rates` has counted the write."""
     admitted_ns: int = 0
     counted_as: tuple[str, str, int] | None = None
     """(operation, consistency level, number of operations) for the metrics."""

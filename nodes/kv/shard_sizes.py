@@ -16,6 +16,8 @@ PAUSE_NS_PER_KEY = 300
 OVERWRITES_MAX = 1024
 """Recent overwrites that a count adds to the index. The sizes of the others follow in later counts.
 A quota cannot wait for that: see `Table.counts_overwrites`."""
+DRIFT_SHARE = 100
+"""A busy group adds none while the sum of its sizes is right to this fraction. Most overwrites keep the size."""
 
 
 class ShardSizes:
@@ -27,6 +29,8 @@ class ShardSizes:
         self._sizes: dict[str, tuple[int, int]] | None = None
         """(keys, bytes) of each non-empty shard, or None until the current bounds are counted."""
         self._next_ns = 0
+        self._counted = 0
+        """The number of the store's operations at the last count."""
         self._operations: dict[str, float] = {}
         self._divided = 0
         """The number of the store's operations that are included in `_operations`."""
@@ -49,7 +53,11 @@ class ShardSizes:
         if not self._needs_count or store.group in map.moving or store.table.unindexed:
             return
         if is_first or self._next_ns <= self._clock():
-            index = store.table.index(OVERWRITES_MAX)
+            drift = abs(sum([size for _, size in (self._sizes or {}).values()]) - store.table.data_bytes)
+            is_busy, self._counted = store.operations > self._counted + OVERWRITES_MAX, store.operations
+            index = store.table.index(
+                0 if is_busy and drift * DRIFT_SHARE <= store.table.data_bytes else OVERWRITES_MAX
+            )
             sizes = {id: index.sizes(start, end) for start, end, id in self._bounds}
             self._sizes = {id: size for id, size in sizes.items() if size[0]}
             self._next_ns = self._clock() + PAUSE_NS_PER_KEY * store.table.keys

@@ -207,7 +207,7 @@ class Store:
 
     # ---- step 1: execute a batch ----
 
-    def overload(self, room: int = 1) -> BusKVError | None:
+    def overload(self, room: float = 1) -> BusKVError | None:
         """Return the error for a new write if the disk is too far behind. `room` multiplies the limits."""
         if len(self._parked) > room * self.knobs.calls_max:
             return Overloaded(f"group {self.group} has too many writes in flight; send it again")

@@ -23,7 +23,7 @@ from bus_kv.protocol.messages.replication import Ack, AppendEntries, Fetched, Fr
 from bus_kv.protocol.shard_map import Member
 from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, LocalLog, Position, Status
 
-APPLY_NS = 50 * MILLISECOND_NS
+APPLY_NS = 100 * MILLISECOND_NS
 """Longest time for which a follower puts off applying committed entries. A read applies them at once."""
 EARLY_BYTES_MAX = 8 << 20
 """Limit of the entries that are buffered while their predecessors are fetched."""
@@ -101,7 +101,9 @@ class Follower:
         # More entries will probably follow these. Applying them together is cheaper, unless someone waits for them.
         is_awaited = self.arrived_ns < log.watched_until_ns or log.applied_seq < max(log.urgent_seq, log.whole_seq)
         may_wait = bodies and end and not (is_awaited or log.group.learners)
-        log.apply_ns = (log.apply_ns or self.arrived_ns + APPLY_NS) if may_wait else 0
+        apply_ns = log.apply_ns or self.arrived_ns + APPLY_NS
+        # After half of that time they are applied with a message, which saves the turn of the timer.
+        log.apply_ns = apply_ns if may_wait and apply_ns > self.arrived_ns + APPLY_NS // 2 else 0
         if is_new_round or self._matched <= log.durable_seq:
             self.acknowledge()  # otherwise `ReplicatedLog.on_durable` acknowledges
 

@@ -53,6 +53,7 @@ from tests.bench.sessions import measure_sessions
 from tests.bench.size import measure_size
 from tests.bench.sql import measure_sql
 from tests.bench.steady import measure_steady
+from tests.bench.tenants import FLOODS, measure_tenants
 from tests.bench.under_load import measure_clients, measure_overload
 from tests.bench.watch import measure_watchers
 
@@ -65,6 +66,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "floors": (measure_floors, WORKLOADS),
     "flush": (comparisons.measure_flush, WORKLOADS),
     "overload": (measure_overload, _PUT_GET),
+    "tenants": (measure_tenants, _PUT_GET),
     "steady": (measure_steady, _PUT_GET),
     "clients": (measure_clients, _PUT_GET),
     "shards": (comparisons.measure_shards, _PUT_GET),
@@ -112,7 +114,7 @@ async def experiment(
     shards: Annotated[list[int], typer.Option(min=1, max=5000, help="for shards and idle; repeatable")] = [],  # noqa: B006
     keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
     groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards, capacity and failover")] = 0,
-    client: Annotated[list[str], typer.Option(help="for capacity: plain, go or python; repeatable")] = [],  # noqa: B006
+    client: Annotated[list[str], typer.Option(help="for capacity and tenants; repeatable")] = [],  # noqa: B006
     watchers: Annotated[int, typer.Option(min=1, max=50_000, help="for watchers and idle-watches")] = 300,
     per_s: Annotated[list[int], typer.Option(min=1, help="calls a second: for release; repeatable for steady")] = [],  # noqa: B006
     small_keys: Annotated[int, typer.Option(min=10, help="for size")] = 100_000,
@@ -127,6 +129,8 @@ async def experiment(
     - flush: a node that flushes, and one that never does.
     - overload (Linux, Go): plain requests at four times the capacity, sent without waiting for replies. It counts the
       replies by kind, the requests without one, and the groups that got a new epoch.
+    - tenants (Linux, Go): 100 plain puts and gets a second in one keyspace, while --callers flood another with values
+      of --value-bytes: as plain requests, at four times their rate without waiting (open), and through Python.
     - steady (Linux, Go): independent calls at fixed mean rates (--per-s; default: 200, 500, 1,000 and 3,000), half puts
       and half gets, timed from when they were due. It compares plain requests with JetStream KV, with and without
       fsync, and with the newest etcd on PATH. "late" is the part of a latency that the generator has caused.
@@ -202,14 +206,14 @@ async def experiment(
         raise UsageError("idle needs --shards once, and --nodes 3 or more, because it kills a node")
     if name in ("overload", "steady", "clients") and distribution is not Distribution.UNIFORM:
         raise UsageError(f"{name} picks keys uniformly: omit --distribution")
-    if not {*client} <= {*CLIENTS} or (name == "capacity" and groups == 1):
-        raise UsageError(f"capacity needs --groups 2 or more, and the clients are {', '.join(CLIENTS)}")
+    if not {*client} <= {*(clients := FLOODS if name == "tenants" else CLIENTS)}:
+        raise UsageError(f"the clients of {name} are {', '.join(clients)}")
+    if name == "capacity" and groups == 1:
+        raise UsageError("capacity needs --groups 2 or more")
     if name == "release" and len(per_s) > 1:
         raise UsageError("release takes --per-s once, in place of --callers")
-    if name == "failover" and nodes < 3:
-        raise UsageError("failover needs --nodes 3 or more, because it kills a node")
-    if name == "many-nodes" and nodes < 2 * FIRST_NODES:
-        raise UsageError(f"many-nodes needs --nodes {2 * FIRST_NODES} or more, because it kills and drains some")
+    if nodes < (nodes_min := {"failover": 3, "many-nodes": 2 * FIRST_NODES}.get(name, 0)):
+        raise UsageError(f"{name} needs --nodes {nodes_min} or more, because it kills a node")
     if name in _READ_CPU_TIMES and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
     if name == "compression" and not shutil.which("ss"):

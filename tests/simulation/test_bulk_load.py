@@ -6,6 +6,7 @@ from typing import Any
 
 from bus_kv.errors import Overloaded
 from nodes.node import NodeMachine
+from nodes.shares import HEAVIEST
 from tests.simulation.stage import Move, entries_of
 
 VALUE = bytes(40_000)
@@ -34,7 +35,7 @@ def test_a_refresh_passes_the_writes_that_fill_a_gateway() -> None:
     stage.cluster.bus.extra_delay_ns = lambda body: 10**7 * (b"answers" in body)
     puts = stage.load(21, stage.executor.name)
     stage.rest(2)
-    assert stage.executor.machine.gateway.is_full
+    assert stage.executor.machine.gateway.room(HEAVIEST) == 0
     assert stage.refresh(stage.executor.name)["found"]
     [refresh] = [handle for handle in stage.outcomes if handle.startswith("refresh")]
     stage.until(lambda: stage.outcomes.keys() >= {*puts}, "the puts")

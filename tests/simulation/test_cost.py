@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Received, turn
+from bus_kv.core.inbox import turn
+from bus_kv.core.machine import Received
 from bus_kv.knobs import Knobs
 from nodes.node import NodeMachine
 from tests.simulation.simulator.shape import Layout

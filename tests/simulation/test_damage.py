@@ -96,9 +96,11 @@ class Scene(Move):
 
 def test_a_read_that_meets_damage_is_answered_by_the_next_primary() -> None:
     scene = Scene()
+    scene.rest(300)  # n2 then forwards the get. A relayed one would end with the process that repairs itself.
     scene.damage("n1", "value")
-    began_ns = scene.world.now_ns
-    assert scene.value("b") == b"b"
+    began_ns, get = scene.world.now_ns, scene.send("get", {"key": "b"}, only="n2")
+    scene.until(lambda: get in scene.outcomes, "the get")
+    assert scene.outcomes[get]["value"] == b"b"
     assert scene.world.now_ns - began_ns < SECOND_NS
     scene.repaired("n1")
 
@@ -378,7 +380,7 @@ def a_forged_change() -> None:
     scene.configure(auto_repair=False)
     scene.damage("n2", "value")
     scene.scrub()
-    scene.reach("n2", "waiting")
+    assert scene.obstacle("n2")
     map = scene.cluster.map()
     repair: Repair = replace(map.repairs["n2"], step="resetting")
     forged = replace(map, map_version=map.map_version + 1, repairs={"n2": repair})

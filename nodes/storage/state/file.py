@@ -43,6 +43,7 @@ from nodes.storage.state.blocks import BLOCK_BYTES, HEADERS_BYTES, Blocks, Mispl
 from nodes.storage.state.checksums import ADDED_COLUMNS, KEY_SUM, SAMPLE_KEY_SUM, WRONG_CHECKSUM
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 from nodes.storage.state.wal import DamagedWal, cut_torn_commit
+from nodes.storage.state.writeback import steady_writeback
 
 CanReplay: TypeAlias = Callable[[dict[str, Watermark]], bool]
 
@@ -338,7 +339,8 @@ class StateFile:
         """Move the WAL into the file. An OSError means that the checkpoint has not started."""
         rewritten = self._undo.keep(self._instance)
         self._is_wal_listed = False
-        self._instance.execute("CHECKPOINT state")
+        with steady_writeback(self._undo.descriptor):
+            self._instance.execute("CHECKPOINT state")
         self._undo.forget()
         if self.layout.has_checksums:  # release 0.3.0 would not delete the list with the file
             with contextlib.suppress(OSError):

@@ -332,6 +332,15 @@ async def test_overload_accounts_for_every_request(tmp_path: Path):
 @pytest.mark.slow
 @needs_proc
 @pytest.mark.usefixtures("go")
+async def test_tenants(tmp_path: Path):
+    rows = await experiment(tmp_path, "tenants get")
+    assert [row["flood"] for row in rows] == ["get, plain", "get, open", "get, python"]
+    assert all(row["served/s"]["median"] > 0 and row["light put p99, ms"]["median"] > 0 for row in rows)
+
+
+@pytest.mark.slow
+@needs_proc
+@pytest.mark.usefixtures("go")
 async def test_clients(tmp_path: Path):
     command("node", "runner")
     rows = await experiment(tmp_path, "clients get")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from bus_kv.errors import CursorTooOld, MalformedRequest, QuotaExceeded
+from bus_kv.errors import CursorTooOld, MalformedRequest, Overloaded, QuotaExceeded
 from bus_kv.protocol.settings import KEYSPACE_SETTINGS
 from tests.clients import programs
 from tests.support.cluster import assert_failure, cluster_on, unique, until
@@ -367,6 +367,26 @@ async def test_a_resumed_load_sets_the_limits(shared: Cluster, kv: bus_kv.Client
     assert resumed.code == 0, resumed.err
     keyspaces = (await kv.map()).keyspaces
     assert keyspaces[f"{space}-copy"] == keyspaces[space]
+
+
+async def test_a_rate_limit_slows_its_keyspace_and_no_other_one_of_the_same_client(kv: bus_kv.Client) -> None:
+    name = unique("slow")
+    await kv.create_keyspace(name, operations_per_s=100)
+    began_s = time.monotonic()
+    await asyncio.gather(*[kv.put(f"k{i}", "v", keyspace=name) for i in range(300)])
+    assert time.monotonic() - began_s > 0.9, "a burst of 100, and the last batch of up to 100 on credit"
+
+    await kv.configure_keyspace(name, operations_per_s=None, bytes_per_s=10)
+
+    async def is_refused() -> bool:
+        limited = kv.put("large", bytes(50_000), keyspace=name, timeout_s=1)
+        refusal, other = await asyncio.gather(limited, kv.put(name, "v"), return_exceptions=True)
+        assert not isinstance(other, BaseException)
+        return isinstance(refusal, Overloaded) and refusal.detail == {"limit": "bytes_per_s"}
+
+    await until(is_refused)
+    await kv.configure_keyspace(name, bytes_per_s=None)
+    assert await kv.count(keyspace=name) == 301
 
 
 async def test_invalid_limits_are_refused(kv: bus_kv.Client) -> None:

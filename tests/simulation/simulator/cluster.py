@@ -35,6 +35,7 @@ from coordinator.context import CoordinatorConfig
 from coordinator.coordinator import CoordinatorMachine, next_map
 from nodes.context import NodeConfig
 from nodes.gateway.arrivals import requests_in
+from nodes.gateway.ranks import by_rank
 from nodes.kv.store import Recovered
 from nodes.node import NodeMachine
 from nodes.replication.local_log import Status
@@ -175,6 +176,7 @@ class Cluster:
         process.begin(machine)
         process.tap = lambda message: self._check_reply(process, message)
         process.requests_in = partial(requests_in, machine)
+        process.inbox.by_rank = partial(by_rank, machine)
         process.refuse = machine.requests.refuse_overloaded
         process.after_turn = lambda ready: self.check_turn(process, ready)
         life = process.life

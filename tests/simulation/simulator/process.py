@@ -25,11 +25,11 @@ from bus_kv.core.disk import (
     SnapshotRead,
     Trim,
 )
+from bus_kv.core.inbox import Inbox, turn
 from bus_kv.core.machine import (
     ADDRESSED,
     Calls,
     Halt,
-    Inbox,
     Messages,
     Note,
     Publish,
@@ -44,7 +44,6 @@ from bus_kv.core.machine import (
     StoreGet,
     Subscribe,
     Warn,
-    turn,
 )
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.amnesia import ENDS_KEY
@@ -167,11 +166,8 @@ class Process:
         if isinstance(event, Received) and event.channel in ADDRESSED:  # its name is the subject
             events = self.requests_in(Messages(event.name.encode(), [event.reply.encode()], [event.body], {}))
         for each in events:
-            if isinstance(each, Calls):
-                if refused := self.inbox.add_calls(each, read_ns):
-                    self._refuse(refused)
-            elif not self.inbox.add(each, read_ns) and isinstance(each, Received):
-                self._refuse(each)
+            for refused in self.inbox.add(each, read_ns):
+                self._refuse(refused)
         self.schedule()
 
     def _refuse(self, request: Received | Calls) -> None:

@@ -144,6 +144,26 @@ def test_a_batch_is_sent_as_soon_as_it_is_full() -> None:
     assert ask(1) == [fill]
 
 
+@pytest.mark.parametrize("ending", ["more calls", "the reply", "time"])
+def test_a_load_on_several_groups_makes_large_messages_and_a_few_calls_do_not_wait(ending: str) -> None:
+    client = Client(map_of_three(7))
+
+    def get(key: bytes, count: int) -> list[Sent]:
+        for _ in range(count):
+            client.session.get(key, "get", client.now_ns, consistency="quorum")
+        return client.sent()
+
+    (first,) = get(b"a", 100)
+    client.later(1)
+    (few,) = get(b"b", 3)
+    client.reply(few, found_all(few))
+    assert get(b"c", 30) == []
+    if ending == "the reply":
+        client.reply(first, found_all(first))
+    sent = get(b"c", 70) if ending == "more calls" else client.later(5) if ending == "time" else client.sent()
+    assert [*map(count_in, sent)] == [100 if ending == "more calls" else 30]
+
+
 def test_a_small_batch_is_sent_when_a_reply_is_late() -> None:
     """A batch that waits for a slow disk must not delay others."""
     client, late_ms = Client(), LATE_NS_MIN // MILLISECOND_NS

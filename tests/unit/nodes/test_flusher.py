@@ -125,8 +125,10 @@ def test_a_barrier_waits_for_the_whole_backlog() -> None:
 # ---- timing ----
 
 
-@pytest.mark.parametrize("per_second", [100, 100_000], ids=["by age", "by size"])
-def test_members_flush_in_turn(per_second: int) -> None:
+@pytest.mark.parametrize(
+    ("per_second", "pause"), [(100, 0), (100_000, 0), (300_000, 300)], ids=["by age", "by size", "after a pause"]
+)
+def test_members_flush_in_turn(per_second: int, pause: int) -> None:
     """Members with identical logs flush at different times, so a majority is always free."""
     knobs = Knobs(flush_interval_ms=1000, flush_bytes=100_000)
     asked: list[tuple[int, Any]] = []
@@ -143,14 +145,16 @@ def test_members_flush_in_turn(per_second: int) -> None:
     for seq in range(1, 1000):
         now_ns = seq * SECOND_NS // 100
         for flusher in flushers:
-            flusher.add(Committed([], [], per_second // 100, Watermark(1, seq)), now_ns)
+            if not 1 < seq < pause:
+                flusher.add(Committed([], [], per_second // 100, Watermark(1, seq)), now_ns)
             flusher.end_turn(now_ns)
         assert len(asked) <= 1, "only one member flushes at a time"
         for at, on_done in asked:
             order.append(at)
-            on_done(Flushed(Watermark(1, seq)))
+            on_done(Flushed(flushers[at].end))
         asked.clear()
     assert len(order) >= 9
+    order = order[3:] if pause else order
     assert order == [(order[0] + n) % 3 for n in range(len(order))]
 
 

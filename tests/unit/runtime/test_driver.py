@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from bus_kv.core.disk import Append, LogRead
-from bus_kv.core.machine import Halt, Publish, Ready, Received, Subscribe
+from bus_kv.core.machine import Halt, Publish, Ready, Received, Replies, Subscribe
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.driver import Driver
@@ -140,6 +140,8 @@ class Recording:
         self.done.append("published")
         self.unsent = True
 
+    queue_all = queue
+
     def write(self) -> bool:
         self.done.append("left")
         self.unsent = False
@@ -229,6 +231,36 @@ async def test_turns_pause_while_the_server_does_not_take_the_output() -> None:
     bus.caught_up.set()
     await running
     assert machine.turns == 2
+
+
+async def test_a_slow_connection_for_requests_pauses_only_heavy_ones_and_light_replies_avoid_it() -> None:
+    class Echo(Patient):
+        def take_ready(self, now_ns: int) -> Ready:
+            seen, self.seen = self.seen, []
+            answered.extend(seen)
+            return Ready([Replies([b"inbox"], [b""], is_light=name != "heavy") for name in seen])
+
+    answered: list[str] = []
+    servers, requests = Recording(), Recording()
+    requests.is_lagging = True
+    driver = Driver(
+        Echo(),
+        cast("Any", servers),
+        Clock(),
+        inbox_messages_max=10,
+        requests=cast("Any", requests),
+        by_rank=lambda request: [(3 * (cast("Received", request).name == "heavy"), request)],
+    )
+    running = asyncio.create_task(driver.run())
+    for channel, name in [("verb", "heavy"), ("verb", "heavy"), ("verb", "light"), ("node", "n1")]:
+        driver.handle(Received(channel, name, b""))
+        for _ in range(5):
+            await asyncio.sleep(0)
+    assert (answered, requests.done.count("published")) == (["heavy", "light", "n1"], 1)
+    requests.is_lagging = False
+    requests.caught_up.set()
+    await driver.until(lambda: len(answered) == 4)
+    running.cancel()
 
 
 async def test_a_caller_that_calls_all_the_time_does_not_keep_replies_from_the_machine() -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.machine import ABANDONED_FACTOR, BATCHED_WAIT_FACTOR, CALLS_MAX, Calls, Inbox, Received, Responded
+from bus_kv.core.inbox import ABANDONED_FACTOR, BATCHED_WAIT_FACTOR, CALLS_MAX, Inbox
+from bus_kv.core.machine import Calls, Received, Responded
 
 WAIT_NS = 100
 
@@ -27,17 +28,17 @@ def test_server_messages_precede_requests_which_keep_their_order() -> None:
         Responded(1, b""),
     ]
     for now_ns, event in enumerate(events):
-        assert inbox.add(event, now_ns)
+        assert not inbox.add(event, now_ns)
     assert [inbox.popleft() for _ in events] == [*events[3:], *events[:3]]
     assert not inbox
 
 
 def test_requests_have_room_of_their_own() -> None:
     inbox = Inbox(1, WAIT_NS)
-    assert inbox.add(received("verb", "put"), 0)
-    assert not inbox.add(received("verb", "get"), 0)
-    assert inbox.add(received("replicate", "s1"), 0)
-    assert inbox.add(received("node", "n1"), 0)
+    assert not inbox.add(received("verb", "put"), 0)
+    assert inbox.add(received("verb", "get"), 0)
+    assert not inbox.add(received("replicate", "s1"), 0)
+    assert not inbox.add(received("node", "n1"), 0)
 
 
 def test_requests_are_late_after_a_while_and_abandoned_after_a_long_one() -> None:
@@ -57,7 +58,7 @@ def test_requests_of_the_same_kind_join_a_column_until_a_turn_begins() -> None:
     inbox = Inbox(100, WAIT_NS)
 
     def add(body: bytes, **fields: Any) -> None:
-        inbox.add_calls(Calls(**{"verb": "get", "scope": "", "replies": [body], "bodies": [body]} | fields), 0)
+        inbox.add(Calls(**{"verb": "get", "scope": "", "replies": [body], "bodies": [body]} | fields), 0)
 
     add(b"a")
     for fields in ({"verb": "put"}, {"scope": "orders"}, {"keyspace": "orders"}, {"is_direct": True}):
@@ -72,10 +73,10 @@ def test_requests_of_the_same_kind_join_a_column_until_a_turn_begins() -> None:
 def test_each_request_of_a_column_counts_and_long_columns_are_cut() -> None:
     room, count = 2 * CALLS_MAX + 10, 3 * CALLS_MAX
     inbox, numbers = Inbox(room + 1, WAIT_NS), [b"%d" % i for i in range(count)]
-    assert inbox.add(received("verb", "scan"), 0)
-    refused = inbox.add_calls(Calls("get", "", numbers, numbers, {CALLS_MAX: {"a": "b"}, room: {"c": "d"}}), 1)
+    assert not inbox.add(received("verb", "scan"), 0)
+    [refused] = inbox.add(Calls("get", "", numbers, numbers, {CALLS_MAX: {"a": "b"}, room: {"c": "d"}}), 1)
     assert refused == Calls("get", "", numbers[room:], numbers[room:], {0: {"c": "d"}})
-    assert not inbox.add(received("verb", "scan"), 2)
+    assert inbox.add(received("verb", "scan"), 2)
     assert names(inbox.take_late(WAIT_NS + 1)) == ["scan"]
     assert len(inbox) == room
     columns: list[Any] = [inbox.popleft(), *inbox.take_late(WAIT_NS + 2)]
