@@ -34,12 +34,17 @@ class Shares:
 
     def __init__(self) -> None:
         self.costs: dict[str, float] = {}
+        self.is_shared = False
+        """Whether several keyspaces have costs."""
         self._highest = 0.0
         self._decayed_ns = 0
 
     def charge(self, keyspace: str, operations: float, size: int = 0) -> None:
         """Add the cost of operations and of `size` bytes. The caller ensures that the keyspace is in the map."""
-        cost = self.costs[keyspace] = self.costs.get(keyspace, 0) + operations + size / BYTES_PER_COST
+        if keyspace not in self.costs:
+            self.costs[keyspace] = 0
+            self._count_keyspaces()
+        cost = self.costs[keyspace] = self.costs[keyspace] + operations + size / BYTES_PER_COST
         if cost > self._highest:
             self._highest = cost
 
@@ -58,6 +63,10 @@ class Shares:
         factor, self._decayed_ns = 0.5 ** ((now_ns - self._decayed_ns) / HALF_LIFE_NS), now_ns
         self.costs = {name: cost * factor for name, cost in self.costs.items() if cost * factor >= COST_MIN}
         self._highest *= factor
+        self._count_keyspaces()
+
+    def _count_keyspaces(self) -> None:
+        self.is_shared = len(self.costs) - ("" in self.costs) > 1
 
     def rank(self, keyspace: str) -> int:
         """Return a number from 0 to HEAVIEST. A keyspace that is alone is the heaviest."""

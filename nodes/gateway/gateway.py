@@ -362,7 +362,7 @@ class Gateway(Router[Caller]):
         is_gathering = (queue.on_time or count < queue.awaited) and now_ns < queue.late_ns
         if route.kind not in (WRITES, NAMED_WRITES) or route.level == "all":
             return count
-        if count > SHARED_BATCH_MAX and len(self._node.shares.costs) > 1 and not self._node.map.round_trip_ms:
+        if count > SHARED_BATCH_MAX and self._node.shares.is_shared and not self._node.map.round_trip_ms:
             count = SHARED_BATCH_MAX
         return 0 if is_gathering else count
 
@@ -461,7 +461,7 @@ class Gateway(Router[Caller]):
             took_ns = self._node.now_ns - (deadline_ns - self.timeout_ns)
             self._requests.endpoints[KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
         shares = self._node.shares
-        is_light = len(shares.costs) > 1 and shares.rank(pending.keyspace) < HEAVY
+        is_light = shares.is_shared and shares.rank(pending.keyspace) < HEAVY
         self._effects.append(Replies(subjects, outcomes, is_light=is_light))
 
     def _report_each(self, pending: PendingBatch[Caller], outcomes: Sequence[Any], positions: Iterable[int]) -> None:

@@ -64,7 +64,8 @@ def keyspace_of(node: Context, message: Received, named: str | None = None) -> s
         return ""
     shard = message.name if message.channel in ("shard", "read") else message.shard
     name = message.scope.partition(".")[0] or (_named_in(message.body) if named is None else named)
-    name = name or (node.map.keyspace_of(shard) if shard else "default")
+    if not name and message.channel != "requests":  # there a batch without a keyspace ends a transaction
+        name = node.map.keyspace_of(shard) if shard else "default"
     return name if name in node.map.keyspaces else ""
 
 

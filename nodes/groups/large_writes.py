@@ -12,7 +12,7 @@ from functools import partial
 
 from bus_kv.core.inbox import HEAVY, LIGHT_NS
 from bus_kv.knobs import BULK_BYTES, MILLISECOND_NS
-from bus_kv.protocol.batch import TXN_STEP
+from bus_kv.protocol.batch import TXN_STEP, Batch
 from bus_kv.routing.router import too_many_large_writes
 from nodes.context import TimedComponent
 from nodes.kv.request import Request
@@ -20,16 +20,17 @@ from nodes.shares import BYTES_PER_COST
 
 ROUND_BYTES = 256 << 10
 """A round takes waiting writes until it has this many bytes. Only a full one is followed by a pause."""
-PAUSE_NS_MAX = 250 * MILLISECOND_NS
+TIME_NS_MAX = 250 * MILLISECOND_NS
+"""The longest round, and the longest pause. So a write that waits for a slow member does not stop the others."""
 
 
 @dataclass(slots=True)
 class _Rounds:
     waiting: deque[tuple[Request, Callable[[], None]]] = field(default_factory=deque)
-    """Each write with the function that admits it."""
+    """Each request with the function that admits it."""
     waiting_bytes: int = 0
-    in_flight: int = 0
-    """The writes of the current round that have no reply yet."""
+    in_flight: set[int] = field(default_factory=set)
+    """The `id` of each request of the current round that has no reply yet."""
     began_ns: int = 0
     round_bytes: int = 0
 
@@ -39,55 +40,62 @@ class LargeWrites(TimedComponent):
     """Admits the large writes of each group in rounds. After a round it pauses for as long as the round took."""
 
     def __post_init__(self) -> None:
-        self._queues: dict[str, _Rounds] = {}
-        """By group, during a round or a pause."""
+        self.groups: dict[str, _Rounds] = {}
+        """The groups that are in a round or in a pause."""
         self._light_ns = -LIGHT_NS
         """The time of the last write of a light keyspace."""
 
     def holds(self, group: str, rank: int, request: Request, admit: Callable[[], None]) -> bool:
-        """Take a write that has to wait. It gets `admit` or a refusal before its deadline. Raises Overloaded."""
-        node, batch = self._node, request.batch
-        if rank < HEAVY:
+        """Take a batch that has to wait. It gets `admit` or a refusal before its deadline. Raises Overloaded."""
+        node, batch, rounds = self._node, request.batch, self.groups.get(group)
+        if rank < HEAVY and not batch.is_read:
             self._light_ns = node.now_ns
-        if rank < HEAVY or node.now_ns > self._light_ns + LIGHT_NS or request.round_of:
+        if request.round_of:
             return False
-        size = batch.value_bytes
-        if size <= max(BULK_BYTES, 2 * BYTES_PER_COST * len(batch)) or TXN_STEP in batch.kinds:  # a step holds locks
+        # The operations of one request keep their order, so its later pieces wait too.
+        is_behind = rounds and batch.indexes and any(_are_one_request(each.batch, batch) for each, _ in rounds.waiting)
+        if not (is_behind or (rank >= HEAVY and node.now_ns < self._light_ns + LIGHT_NS and _is_large(batch))):
             return False
-        if (queue := self._queues.get(group)) is None:
-            self._queues[group] = _Rounds(in_flight=1, began_ns=node.now_ns, round_bytes=size)
-            request.round_of = group
-            return False
-        if queue.waiting_bytes > node.knobs.tail_bulk_bytes_max:
+        if rounds is not None and rounds.waiting_bytes > node.knobs.tail_bulk_bytes_max:
             raise too_many_large_writes()
-        queue.waiting.append((request, admit))
-        queue.waiting_bytes += size
+        own = self.groups.setdefault(group, _Rounds())
+        own.waiting.append((request, admit))
+        own.waiting_bytes += batch.data_bytes
+        if rounds is None:
+            self._begin_round(group)
         return True
 
-    def on_reply(self, group: str) -> None:
-        """Note that a write of the current round has its reply."""
-        queue, now_ns = self._queues[group], self._node.now_ns
-        queue.in_flight -= 1
-        if not queue.in_flight:
-            pause_ns = min(now_ns - queue.began_ns, PAUSE_NS_MAX) if queue.round_bytes >= ROUND_BYTES else 0
-            first_ns = queue.waiting[0][0].deadline_ns if queue.waiting else now_ns + pause_ns
-            self.timers.start(group, min(now_ns + pause_ns, first_ns), partial(self._begin_round, group))
+    def on_reply(self, request: Request) -> None:
+        """Note the reply to a request that a round has admitted."""
+        rounds, now_ns = self.groups.get(request.round_of), self._node.now_ns
+        if rounds is None or id(request) not in rounds.in_flight:
+            return
+        rounds.in_flight.remove(id(request))
+        if not rounds.in_flight:
+            pause_ns = min(now_ns - rounds.began_ns, TIME_NS_MAX) if rounds.round_bytes >= ROUND_BYTES else 0
+            self._set_timer(request.round_of, now_ns + pause_ns)
+
+    def _set_timer(self, group: str, at_ns: int) -> None:
+        deadlines_ns = [request.deadline_ns for request, _ in self.groups[group].waiting]
+        self.timers.start(group, min([at_ns, *deadlines_ns]), partial(self._begin_round, group))
 
     def _begin_round(self, group: str) -> None:
-        queue, node, late, admits = self._queues[group], self._node, [], []
-        queue.began_ns, queue.round_bytes = node.now_ns, 0
-        while queue.waiting and queue.round_bytes < ROUND_BYTES:
-            request, admit = queue.waiting.popleft()
-            queue.waiting_bytes -= (size := request.batch.value_bytes)
+        rounds, node, late, admits = self.groups[group], self._node, [], []
+        rounds.began_ns, rounds.round_bytes, rounds.in_flight = node.now_ns, 0, set()
+        while rounds.waiting and rounds.round_bytes < ROUND_BYTES:
+            request, admit = rounds.waiting.popleft()
+            rounds.waiting_bytes -= (size := request.batch.data_bytes)
             if request.deadline_ns < node.now_ns + node.answer_within_ns // 4:  # it could end with an unknown outcome
                 late.append(request)
             else:
                 request.round_of = group
-                queue.round_bytes += size
+                rounds.round_bytes += size
+                rounds.in_flight.add(id(request))
                 admits.append(admit)
-        queue.in_flight = len(admits)
-        if not admits:
-            del self._queues[group]
+        if admits:
+            self._set_timer(group, node.now_ns + TIME_NS_MAX)
+        else:
+            del self.groups[group]
         for request in late:
             request.respond(too_many_large_writes())
         for admit in admits:
@@ -95,4 +103,13 @@ class LargeWrites(TimedComponent):
 
     @property
     def is_busy(self) -> bool:
-        return any(queue.waiting for queue in self._queues.values())
+        return any(rounds.waiting for rounds in self.groups.values())
+
+
+def _is_large(batch: Batch) -> bool:
+    """Whether its bytes cost more than its operations. A step of a transaction does not count: it holds locks."""
+    return batch.value_bytes > max(BULK_BYTES, 2 * BYTES_PER_COST * len(batch)) and TXN_STEP not in batch.kinds
+
+
+def _are_one_request(first: Batch, second: Batch) -> bool:
+    return first.client == second.client and [*first.numbers[-1:]] == [*second.numbers[:1]]

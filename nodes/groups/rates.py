@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress, repeat
 from math import ceil
 from typing import Any
@@ -14,11 +15,14 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.ranges import key_in
 from bus_kv.protocol.shard_map import ShardMap
+from bus_kv.protocol.transactions import PREPARE, step_of
 from nodes.context import Context
 from nodes.kv.request import GroupResult, Request
 
 BURST_NS = SECOND_NS
 """An idle keyspace may use the allowance of this time at once."""
+ATTEMPTS_MAX = 1024
+_OPERATIONS = "operations_per_s"
 _CONTROL = bytes([b.TXN_STEP, b.DECIDE, b.ABORT, b.REFRESH])
 """These keep a lock or end a transaction. They are neither counted nor refused, because other callers wait for them."""
 _LIMITED_QUERIES = (r.ScanRequest, r.HistoryRequest, r.DeletePrefixRequest)
@@ -48,18 +52,24 @@ class Rates:
         self._node = node
         self.buckets: dict[str, dict[str, _Bucket]] = {}
         """Keyspace -> name of the limit -> its bucket. Without any, the caller may skip the methods below."""
+        self._attempts: deque[str] = deque(maxlen=ATTEMPTS_MAX)
+        """The latest attempts of transactions whose first step on this node was admitted."""
 
     def follow_map(self, map: ShardMap) -> None:
         """Adopt the limits. One that has changed begins without debt."""
         before, self.buckets = self.buckets, {}
         for name, keyspace in map.keyspaces.items():
-            for limit, per_s in keyspace.rate_limits().items():
+            for limit, per_s in keyspace.rate_limits().items() if keyspace.staging is None else ():
                 known = before.get(name, {}).get(limit)
                 self.buckets.setdefault(name, {})[limit] = known if known and known.per_s == per_s else _Bucket(per_s)
 
     def admit(self, request: Request) -> None:
         """Charge for a write. Raises Overloaded if a keyspace of the request is above a limit."""
-        is_limited = isinstance(request.query, _LIMITED_QUERIES) or request.batch.kinds.translate(None, _CONTROL)
+        batch, query = request.batch, request.query
+        is_limited = isinstance(query, _LIMITED_QUERIES) or bool(batch.kinds.translate(None, _CONTROL))
+        step = step_of(batch, batch.kinds.index(b.TXN_STEP)) if is_limited and b.TXN_STEP in batch.kinds else None
+        if step is not None and (step.kind != PREPARE or step.attempt in self._attempts):
+            is_limited = False  # or the debt of its own first step would refuse a large transaction for ever
         for name in dict.fromkeys(request.keyspaces or [request.keyspace]) if is_limited else ():
             for limit, bucket in self.buckets.get(name, {}).items():
                 if (wait_ns := bucket.paid_ns - self._node.now_ns) >= 0:
@@ -68,9 +78,13 @@ class Rates:
                         f"{wait_ns // MILLISECOND_NS + 1:,} ms: slow down, or raise the limit with bus-kv config set",
                         limit=limit,
                     )
-        if not request.batch.is_read:
+        if step is not None and is_limited:
+            self._attempts.append(step.attempt)
+        if not batch.is_read:
             request.is_charged = True
-            self._charge_batch(request, request.batch.values, repeat(True))
+            self._charge_batch(request, batch.values, repeat(True))
+        elif isinstance(query, _LIMITED_QUERIES) and (keys := self.buckets.get(request.keyspace, {}).get(_OPERATIONS)):
+            request.query = replace(query, limit=min(query.limit, keys.per_s))  # a page leaves at most a second's debt
 
     def settle(self, request: Request, result: GroupResult) -> None:
         """Charge for what a request has read, and give back the charge for a write that was refused."""
@@ -101,7 +115,7 @@ class Rates:
 
     def _charge(self, keyspace: str, operations: int, size: int) -> None:
         for limit, bucket in self.buckets.get(keyspace, {}).items():
-            bucket.charge(operations if limit == "operations_per_s" else size, self._node.now_ns)
+            bucket.charge(operations if limit == _OPERATIONS else size, self._node.now_ns)
 
 
 def page_size(page: Mapping[str, Any]) -> tuple[int, int]:

@@ -248,7 +248,7 @@ class Requests:
                 _check_batch(request, node.sizes)
             if scope is not None:
                 scope.check_batch(request.batch)
-            if len(node.shares.costs) > 1 and self._yields(group, keyspace, request):
+            if (node.shares.is_shared or self.large_writes.groups) and self._yields(group, keyspace, request):
                 return
             self._observe(group, keyspace, request)
             # A get at ONE depends on what is applied. `Replica.submit` applies for all other requests.
@@ -288,9 +288,9 @@ class Requests:
             self._replicas.dirty[group] = replica
 
     def _yields(self, group: str, keyspace: str, request: Request) -> bool:
-        """Give a write the room of its lightest keyspace. Return whether it waits for its turn. Raises Overloaded."""
+        """Give a batch the room of its lightest keyspace. Return whether it waits for its turn. Raises Overloaded."""
         batch = request.batch
-        if batch.is_read or not (keyspace or batch.keyspaces) or group not in self._replicas:
+        if request.query is not None or not (keyspace or batch.keyspaces) or group not in self._replicas:
             return False
         rank = min(map(self._node.shares.rank, {*batch.keyspaces} or {keyspace}))
         request.room, request.is_checked = ROOMS[rank], True
@@ -423,7 +423,7 @@ class Requests:
     def _charge_reply(self, request: Request, result: GroupResult) -> None:
         """Count a reply for its keyspaces. A large one also counts toward the size of this turn."""
         if request.round_of:
-            self.large_writes.on_reply(request.round_of)
+            self.large_writes.on_reply(request)
         if self.rates.buckets:
             self.rates.settle(request, result)
         values = result.values or () if isinstance(result, BatchReply) else ()

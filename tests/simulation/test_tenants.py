@@ -15,7 +15,7 @@ from nodes.gateway.ranks import by_rank, calls_by_rank
 from nodes.groups.large_writes import ROUND_BYTES
 from tests.simulation.simulator.shape import Layout
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
-from tests.simulation.stage import Stage
+from tests.simulation.stage import Move, Stage
 from tests.simulation.test_weights import machine_of
 
 NAMES = ("default", "light", "other")
@@ -241,6 +241,29 @@ def test_large_writes_that_wait_for_a_group_without_its_members_are_refused_in_t
     assert not machine_of(stage.primary).requests.large_writes.is_busy
 
 
+def test_the_pieces_of_a_batch_keep_their_order_when_the_first_has_to_wait() -> None:
+    stage = Tenants()
+    stage.publish("put", "default", 5, key="k", value=LARGE)
+    stage.rest(20)
+    stage.publish("put", "light", key="k", value="v")
+    stage.rest(10)
+    stage.slow_down()
+    stage.publish("batch", "default", ops=[{"op": "put", "key": "before", "value": LARGE}])
+    values = [("k", "x" * 31_000), ("j", "x" * 30_000), ("q", "x" * 2000), ("k", "last")]
+    stage.publish("batch", "default", ops=[{"op": "put", "key": key, "value": value} for key, value in values])
+    assert stage.codes("default") == {"ok": 7}
+    assert stage.request("get", key="k")["value"] == b"last"
+
+
+def test_monitoring_is_no_tenant() -> None:
+    stage = Tenants()
+    stage.rest(5000)
+    stage.publish("put", "default", key="k", value="v")
+    stage.publish("stats", "default")
+    stage.rest(20)
+    assert not machine_of(stage.primary).shares.is_shared
+
+
 def test_a_light_keyspace_writes_while_the_flush_lags_behind_a_heavy_one() -> None:
     stage = Tenants(unflushed_bytes_max=10 * len(LARGE), flush_interval_ms=600_000)
     replica = stage.cluster.replica(stage.primary.name, "g1")
@@ -314,6 +337,27 @@ def test_a_burst_blocks_its_keyspace_only_briefly_and_a_new_limit_applies_at_onc
     assert stage.codes("default", stage.publish("get", "default", key="k")) == {"OVERLOADED": 1}
     stage.limit("default", bytes_per_s=2000)
     assert stage.codes("default", stage.publish("get", "default", key="k")) == {"ok": 1}
+
+
+def test_a_long_scan_leaves_no_long_debt() -> None:
+    stage = Tenants()
+    stage.request("batch", ops=[{"op": "put", "key": f"k{i}", "value": ""} for i in range(100)])
+    stage.limit("default", operations_per_s=10)
+    page = stage.request("scan", limit=100)
+    assert len(page["items"]) == 10
+    assert page["cursor"]
+
+
+def test_a_transaction_over_two_groups_of_a_node_may_exceed_the_allowance() -> None:
+    stage = Move()
+    stage.lead("n1")
+    stage.cluster.order(stage.client, "config", bytes_per_s=10_000)
+    stage.rest(100)
+    ops = [{"op": "put", "key": key, "value": "x" * 12_000} for key in "az"]
+    assert len(stage.request("txn", ops=ops)["results"]) == 2
+    refused = stage.send("txn", {"ops": ops})
+    stage.rest(500)
+    assert not isinstance(stage.outcomes.get(refused), dict)
 
 
 def test_a_keyspace_above_its_rate_keeps_its_locks() -> None:
