@@ -115,7 +115,13 @@ function nodeColumn(node, groups, isMany) {
 
 function keyspaceTable(keyspaces = []) {
   const isOver = (k) => k.quota_bytes != null && k.bytes > k.quota_bytes;
-  const rate = (k) => [k.operations_per_s && `${count(k.operations_per_s)} keys/s`, k.bytes_per_s && `${bytes(k.bytes_per_s)}/s`].filter(Boolean).join(", ") || bytes(null);
+  const rate = (k) =>
+    [
+      k.operations_per_s && `${count(k.operations_per_s)} keys/s`,
+      k.bytes_per_s && `${bytes(k.bytes_per_s)}/s`,
+    ]
+      .filter(Boolean)
+      .join(", ") || bytes(null);
   const history = (s) => (s == null ? "default" : s ? duration(1000 * s) : "for watches");
   const columns = [
     ["Keyspace", (k) => html`<a href="${link("data", { keyspace: k.name })}">${k.name}</a>`],
