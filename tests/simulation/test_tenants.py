@@ -328,11 +328,12 @@ def test_a_keyspace_gets_its_rate_and_no_other_keyspace_notices(
 
 def test_a_burst_blocks_its_keyspace_only_briefly_and_a_new_limit_applies_at_once() -> None:
     stage = Tenants()
-    stage.limit("default", operations_per_s=10, bytes_per_s=1000)
+    stage.limit("default", operations_per_s=10)
     stage.primary.paused_until_ns = stage.world.now_ns + 5 * MILLISECOND_NS
     stage.publish("put", "default", 200, key="k", value="v")
     assert stage.codes("default")["ok"] <= 20
     stage.rest(1100)
+    stage.limit("default", bytes_per_s=1000)
     assert stage.codes("default", stage.publish("put", "default", key="k", value=LARGE)) == {"ok": 1}
     assert stage.codes("default", stage.publish("get", "default", key="k")) == {"OVERLOADED": 1}
     stage.limit("default", bytes_per_s=2000)
