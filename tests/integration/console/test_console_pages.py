@@ -153,10 +153,12 @@ async def test_the_cluster_page_shows_the_last_scrub(page: Page, db: Client) -> 
 
 
 async def test_cluster_shows_the_size_and_the_limits_of_a_keyspace(page: Page, db: Client):
-    await db.create_keyspace("limited", group="g1", quota_bytes=100, default_ttl_ms=90_000, history_s=0)
+    await db.create_keyspace(
+        "limited", group="g1", quota_bytes=100, operations_per_s=50, default_ttl_ms=90_000, history_s=0
+    )
     await db.put("k", "x" * 199, keyspace="limited")
     row = page.locator('[aria-label="Keyspaces"] tr', has_text="limited").locator("td")
-    await expect(row).to_have_text(["limited", "200 B, full", "100 B", "01:30", "for watches"])
+    await expect(row).to_have_text(["limited", "200 B, full", "100 B", "50 keys/s", "01:30", "for watches"])
     await db.delete_keyspace("limited", force=True)
 
 
