@@ -22,6 +22,8 @@ READING_COST = 0.05
 HALF_LIFE_NS = 250 * MILLISECOND_NS
 COST_MIN = 0.01
 """A keyspace is forgotten below this cost: about two seconds after a lone request."""
+NAMELESS_COST_MIN = 200
+"""Requests without a keyspace outrank no keyspace below this cost. Monitoring stays below it."""
 RANK_BOUNDS = (1 / 16, 1 / 3, 0.8)
 """Where the ranks above 0 begin, as fractions of the highest cost."""
 HEAVIEST = RANKS - 1
@@ -45,7 +47,7 @@ class Shares:
             self.costs[keyspace] = 0
             self._count_keyspaces()
         cost = self.costs[keyspace] = self.costs[keyspace] + operations + size / BYTES_PER_COST
-        if cost > self._highest:
+        if cost > self._highest and (keyspace or cost > NAMELESS_COST_MIN):
             self._highest = cost
 
     def charge_each(self, keyspaces: Sequence[str], values: Sequence[bytes | None]) -> None:
@@ -70,7 +72,8 @@ class Shares:
 
     def rank(self, keyspace: str) -> int:
         """Return a number from 0 to HEAVIEST. A keyspace that is alone is the heaviest."""
-        return bisect(RANK_BOUNDS, self.costs.get(keyspace, 0) / self._highest) if self.costs else HEAVIEST
+        highest = self._highest if keyspace else max(self._highest, NAMELESS_COST_MIN)
+        return bisect(RANK_BOUNDS, self.costs.get(keyspace, 0) / highest) if highest >= COST_MIN else HEAVIEST
 
     def ranks(self, arriving: Counter[str]) -> dict[str, int]:
         """Charge for reading these numbers of requests. Return the ranks that the keyspaces have once they are served.

@@ -13,6 +13,7 @@ from bus_kv.errors import Overloaded
 from bus_kv.protocol.codec import decode_body, encode_cbor, encode_json
 from nodes.gateway.ranks import by_rank, calls_by_rank
 from nodes.groups.large_writes import ROUND_BYTES
+from nodes.shares import HEAVIEST
 from tests.simulation.simulator.shape import Layout
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
 from tests.simulation.stage import Move, Stage
@@ -261,7 +262,8 @@ def test_monitoring_is_no_tenant() -> None:
     stage.publish("put", "default", key="k", value="v")
     stage.publish("stats", "default")
     stage.rest(20)
-    assert not machine_of(stage.primary).shares.is_shared
+    shares = machine_of(stage.primary).shares
+    assert (shares.is_shared, shares.rank("default")) == (False, HEAVIEST)
 
 
 def test_a_light_keyspace_writes_while_the_flush_lags_behind_a_heavy_one() -> None:
