@@ -63,6 +63,8 @@ class _Transfer:
     mark: Watermark | None = None
     detached: str = ""
     """The detached range being copied; empty for the group itself."""
+    detached_mark: Watermark | None = None
+    """Its watermark, from the first chunk. A member that stands in later may lack a record, and count fewer."""
     next_detached: list[str] = field(default_factory=list)
     cursor: ChunkCursor | None = None
     """Start of the next chunk."""
@@ -207,6 +209,8 @@ class Snapshots(TimedComponent):
 
     def _on_chunk(self, transfer: _Transfer, mark: Watermark, reply: SnapshotChunk) -> None:
         name = transfer.detached or transfer.replica.id
+        if transfer.detached:
+            mark = transfer.detached_mark = (transfer.detached_mark if transfer.cursor else None) or mark
         # A Load without a table clears the state, or completes it if it has a watermark.
         loads = [Load(name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
         loads += [Load(name, reply.table, reply.chunk, is_merged=bool(transfer.merged))] if mark.last else []
