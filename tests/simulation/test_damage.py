@@ -18,6 +18,8 @@ from tests.simulation.simulator.damage import Damages
 from tests.simulation.simulator.run import check_groups, run
 from tests.simulation.simulator.world import SECOND_NS
 from tests.simulation.stage import Move
+from tests.simulation.test_moves import news_of_the_loss
+from tests.simulation.test_weights import machine_of
 from tests.support.slow import slow
 
 if TYPE_CHECKING:
@@ -241,6 +243,25 @@ def test_a_member_that_stands_in_does_not_hide_a_row_that_it_lacks(unreadable: s
     scene.faults.replace_disk(scene.cluster.nodes[2])
     scene.until(lambda: scene.is_member(scene.cluster.nodes[2]), "the copy")
     assert scene.cluster.token_of(missing.encode()) in scene.disk("n3").state.group("g1").rows
+
+
+@pytest.mark.slow
+def test_a_member_that_stands_in_for_history_does_not_change_the_size_of_a_detached_range() -> None:
+    scene = Scene()
+    scene.configure(auto_repair=False)
+    scene.is_lost = news_of_the_loss
+    scene.order()
+    scene.until(lambda: len(scene.cluster.detached_ranges) == 3, "the detached ranges")
+    scene.trim()
+    first, second, third = scene.cluster.nodes
+    scene.damage_at_start("n2", "missing")
+    scene.until(lambda: scene.step("n2") == "waiting" and scene.is_member(second), "its return")
+    ((name, mark),) = machine_of(first).disk.detached_ranges.items()
+    machine_of(second).disk.detached_ranges[name] = replace(mark, keys=mark.keys - 1)  # it has lacked a row
+    scene.damage("n1", "history", "p")
+    scene.faults.replace_disk(third)
+    scene.until(lambda: third.alive and name in machine_of(third).disk.detached_ranges, "the copy")
+    assert machine_of(third).disk.detached_ranges[name].keys == mark.keys
 
 
 # ---- what a repair waits for ----
