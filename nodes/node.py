@@ -231,6 +231,8 @@ class NodeMachine(Context):
                 self._on_stored(event)
             case Answered(ticket, result):
                 self.disk.queries.pop(ticket)(result)
+            case machine.HeavyHeld(is_held):
+                self.gateway.hold_heavy(is_held)
             case machine.RowsWanted():
                 self.sql.on_rows_wanted(event)
             case _:
@@ -298,7 +300,7 @@ class NodeMachine(Context):
     def take_ready(self, now_ns: int) -> Ready:
         """End the turn. Most turns have little to do, so each step is skipped unless it has work."""
         self.now_ns = now_ns
-        if self.gateway.dirty or self.gateway.outbox or self.gateway.unanswered:
+        if self.gateway.dirty or self.gateway.outbox or (self.gateway.unanswered and self.gateway.may_continue):
             self.gateway.send(now_ns)
         self.requests.operations = 0
         append = None
@@ -387,7 +389,7 @@ class NodeMachine(Context):
             self.replicas.note_deadlines(self.replicas.dirty.values())
         is_watched = self._watches.clients or self._watches.feeds.timers.next_ns < NEVER_NS
         watches_ns = self._watches.next_work_ns() if is_watched else NEVER_NS
-        if self.gateway.dirty or self.gateway.outbox or self.gateway.unanswered:
+        if self.gateway.dirty or self.gateway.outbox or (self.gateway.unanswered and self.gateway.may_continue):
             return self.now_ns
         return min(watches_ns, self.replicas.next_ns, *map(_next_ns, self._timers))
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from bus_kv.core.machine import BATCHED, PLAIN, Calls, Event, Machine, Ready, Received
+from bus_kv.core.machine import BATCHED, PLAIN, Calls, Event, HeavyHeld, Machine, Ready, Received
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 
@@ -39,7 +39,7 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
     The driver and the simulator both call this. `deadline_ns` is the machine's deadline after the previous turn.
     The caller reads `now_ns` after all events in the inbox have arrived, so no get is dated before its arrival (RL2).
     """
-    left = inbox.begin_turn(now_ns) if inbox.has_ranks else 0
+    left = inbox.begin_turn(now_ns) if inbox.has_ranks or inbox.is_stalled else 0
     inbox.arrived_bytes = 0
     while inbox.size > left:
         machine.step(inbox.popleft(), now_ns)
@@ -84,8 +84,10 @@ class Inbox:
         """The size of the requests that were added since the last turn."""
         self._light_ns = -LIGHT_NS
         self._flooded_turns, self._was_full = 0, False
+        self._is_reported = False
+        """The value of the last `HeavyHeld`."""
         self.has_ranks = False
-        """Whether requests were ranked since the inbox was last empty."""
+        """Whether requests were ranked since the inbox was last empty, or heavy ones are still held."""
 
     def __len__(self) -> int:
         return self.size
@@ -156,12 +158,19 @@ class Inbox:
 
         In the socket, a light request waits behind all earlier ones. So reading it goes before the heavy requests.
         """
-        was_full, self._was_full, self.has_ranks = self._was_full, self.arrived_bytes > FLOOD_BYTES, self.size > 0
+        was_full, self._was_full, is_held = self._was_full, self.arrived_bytes > FLOOD_BYTES, self.is_stalled
         # A full socket is read in every other pass of the event loop.
         if (was_full or self._was_full) and (self.is_stalled or now_ns < self._light_ns + LIGHT_NS):
             self._flooded_turns += 1
-            return self.heavy if self._flooded_turns % FLOODED_TURNS_MAX else 0
-        return self.heavy if self.is_stalled else 0
+            is_held = self._flooded_turns % FLOODED_TURNS_MAX > 0
+        left = self.heavy if is_held else 0
+        # One large message fills a read too. That is no reason for the machine to slow down.
+        if self._is_reported != (is_reported := is_held and (self.is_stalled or left > BACKLOG_REQUESTS)):
+            self._is_reported = is_reported
+            self._events.appendleft(HeavyHeld(is_reported))
+            self.size += 1
+        self.has_ranks = self.size > 0 or is_reported
+        return left
 
     @property
     def heavy(self) -> int:

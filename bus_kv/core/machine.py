@@ -12,9 +12,11 @@ share the next one: this is group commit.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import compress
 from typing import Any, Protocol, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bus_kv.core.disk import Answered, Append, DeleteOldFiles, DiskQuery, Feed, NoteDamage, Trim
 from bus_kv.protocol.admin_replies import StoreServers
@@ -82,7 +84,16 @@ class Calls(Struct, gc=False):
     """The keyspace of a request that names none, if there is no scope."""
 
     def cut(self, start: int, end: int) -> Calls:
-        return self.select(range(start, end))
+        if self.headers:
+            return self.select(range(start, end))
+        return replace(self, replies=self.replies[start:end], bodies=self.bodies[start:end], headers={})
+
+    def where(self, is_chosen: bytes) -> Calls:
+        """Return the requests whose byte is not zero."""
+        if self.headers:
+            return self.select([*compress(range(len(is_chosen)), is_chosen)])
+        replies, bodies = [*compress(self.replies, is_chosen)], [*compress(self.bodies, is_chosen)]
+        return replace(self, replies=replies, bodies=bodies, headers={})
 
     def select(self, positions: Sequence[int]) -> Calls:
         replies, bodies = [*map(self.replies.__getitem__, positions)], [*map(self.bodies.__getitem__, positions)]
@@ -101,6 +112,12 @@ class Responded(Struct):
 
     correlation: int
     body: bytes | None
+
+
+class HeavyHeld(Struct):
+    """The inbox has begun or ceased to hold back a flood, or heavy keyspaces whose replies NATS takes slowly."""
+
+    is_held: bool
 
 
 class AppendCompleted(Struct):
@@ -172,6 +189,7 @@ Event: TypeAlias = (
     Received
     | Calls
     | Responded
+    | HeavyHeld
     | AppendCompleted
     | AppendStalled
     | Stored

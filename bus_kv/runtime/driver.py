@@ -17,7 +17,7 @@ from bus_kv.core.disk import Append, DiscardedRead, Failed, LogRead, StateEffect
 from bus_kv.core.inbox import ByRank, Inbox, turn
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
+from bus_kv.protocol.batch import HEADERS_BYTES
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus, Subscription
 
@@ -111,7 +111,6 @@ class Driver:
         """What `run` waits for. Turns run only meanwhile."""
         self._next_turn: asyncio.Handle | asyncio.Task[None] | None = None
         """What will start the next turn, if one is scheduled."""
-        self._resuming: asyncio.Task[None] | None = None
         self._is_woken = False
         """Whether the machine was called directly since the last turn."""
         self._has_skipped = False
@@ -310,8 +309,8 @@ class Driver:
                 self._bus.queue(effect.subject, effect.body, effect.headers)
             case m.Replies():
                 # The machine knows only the max_payload of the first connection.
-                is_small = max(map(len, effect.bodies), default=0) < MAX_PAYLOAD_BYTES_MIN - HEADERS_BYTES
-                bus = self._requests if is_small and not effect.is_light else self._bus
+                fits = max(map(len, effect.bodies), default=0) + HEADERS_BYTES <= self._requests.max_payload_bytes
+                bus = self._requests if fits and not effect.is_light else self._bus
                 bus.queue_all(effect.subjects, effect.bodies, effect.headers)
             case m.SendRequest():
                 self._bus.ask(effect.correlation, effect.subject, effect.body, effect.headers)
@@ -358,9 +357,9 @@ class Driver:
                 continue
             is_lagging = bus.write()
             if bus is self._requests and bus is not self._bus:
-                self._inbox.is_stalled = is_lagging
-                if is_lagging and self._resuming is None:
-                    self._resuming = self._spawn(self._resume_when_written())
+                if is_lagging and not self._inbox.is_stalled:
+                    self._inbox.is_stalled = True
+                    self._spawn(self._resume_when_written())
             elif is_lagging and not self._is_stalled:
                 self._is_stalled, written = True, self._spawn(self._turn_when_written(bus))
                 if self._on_stalled is not None:
@@ -372,7 +371,7 @@ class Driver:
 
     async def _resume_when_written(self) -> None:
         await self._requests.written()
-        self._inbox.is_stalled, self._resuming = False, None
+        self._inbox.is_stalled = False
         self._schedule()
 
     async def _turn_when_written(self, bus: NatsBus) -> None:

@@ -7,12 +7,15 @@ So a message costs no object and no function call.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Generic, Protocol, TypeVar
 
 from bus_kv.core.machine import Messages
 
 STATUS = "Status"
 """The name under which `parse_headers` returns the code of a status message, such as "503" for "no responders"."""
+SAMPLE_BYTES, SHORT_LINES_MIN = 4096, 16
+"""A read that begins with this many lines in this many bytes is taken for a stream of small requests."""
 
 
 class Receiver(Protocol):
@@ -48,6 +51,8 @@ class Splitter(Generic[R]):
         gathered: dict[bytes, Messages] = {}
         others: list[bytes] = []
         receivers, size, at, missing_bytes = self._receivers, len(data), 0, 0
+        if size > SAMPLE_BYTES and data.count(b"\r\n", 0, SAMPLE_BYTES) >= SHORT_LINES_MIN:
+            at = self._split_lines(data, gathered, found)
         while (start := data.find(b"\r\n", at) + 2) > 1:
             # A subject may contain a vertical tab or a form feed, which `split` without an argument takes for a space.
             words, header_bytes = data[at : start - 2].split(b" "), 0
@@ -85,6 +90,33 @@ class Splitter(Generic[R]):
             self._unfinished, self._missing_bytes = [data[at:]], missing_bytes
         return found, b"".join(others)
 
+    def _split_lines(self, data: bytes, gathered: dict[bytes, Messages], found: list[tuple[R, Messages]]) -> int:
+        """Take all complete messages at once, in half the time, and return where they end. Otherwise return 0.
+
+        Each must be a request without headers, for a receiver that gathers, with no line break in its body. The first
+        line begins a frame. If it has five words and states the length of the second, the third begins a frame too.
+        """
+        lines = data.split(b"\r\n")
+        count = (len(lines) - 1) // 2
+        words, bodies = b" \n ".join(lines[: 2 * count : 2]).split(b" "), lines[1 : 2 * count : 2]
+        kinds, subjects, sids, replies, lengths, breaks = [words[i::6] for i in range(6)]
+        if kinds != [b"MSG"] * count or breaks != [b"\n"] * (count - 1) or not b"".join(lengths).isdigit():
+            return 0
+        if b"" in lengths or [*map(int, lengths)] != [*map(len, bodies)]:
+            return 0
+        if not all([sid in self._receivers and self._receivers[sid].gathers for sid in {*sids}]):
+            return 0
+        start = 0
+        for subject, run in groupby(subjects):
+            if subject not in gathered:
+                gathered[subject] = Messages(subject, [], [], {})
+                found.append((self._receivers[sids[start]], gathered[subject]))
+            end = start + len([*run])
+            gathered[subject].replies += replies[start:end]
+            gathered[subject].bodies += bodies[start:end]
+            start = end
+        return len(data) - len(b"\r\n".join(lines[2 * count :]))
+
 
 def parse_headers(block: bytes) -> dict[str, str]:
     """Return the headers of a message. The server passes on any bytes, so a line that is no header is skipped."""
@@ -113,7 +145,11 @@ def frame(address: bytes, body: bytes, headers: bytes) -> bytes:
 
 
 def frames(addresses: Sequence[bytes], bodies: Sequence[bytes], headers: bytes) -> list[bytes]:
-    """Build a message for each address that is not empty."""
+    """Build a message for each address that is not empty. Only the joined result consists of whole frames."""
+    if len(bodies) > 1 and bodies[0] is bodies[-1] and bodies.count(bodies[0]) == len(bodies) and all(addresses):
+        # The refusals of a flood differ only in their addresses.
+        start, end = frame(b"\0", bodies[0], headers).split(b"\0", 1)
+        return [start, (end + start).join(addresses), end]
     pairs = zip(addresses, bodies, strict=True)
     if headers:
         return [frame(address, body, headers) for address, body in pairs if address]

@@ -54,7 +54,8 @@ from nodes.payload import PayloadLimits
 from nodes.replica import Replicas
 from nodes.shares import HEAVIEST, ROOMS
 
-OPERATIONS_MIN = 16
+OPERATIONS_MIN, FLOODED_OPERATIONS_MIN = 16, 1024
+"""The concurrency limit falls this far if primaries refuse requests, and if the inbox holds back a flood."""
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
 SHARED_BATCH_MAX = 384
@@ -92,6 +93,7 @@ class Gateway(Router[Caller]):
         """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
         self.unanswered: deque[PendingBatch[Caller]] = deque()
         """Gets that did not fit into the reply of a local replica. One such batch continues in each turn."""
+        self._holds_heavy = False
         self.start_transaction: Callable[[DataRequest, tuple[str, int], Respond], None]
         """Starts a transaction that spans groups. Set by the node."""
         self.start_alone: Callable[[Received, str], None]
@@ -303,10 +305,21 @@ class Gateway(Router[Caller]):
             used = min(self._operations_max, self.outstanding)
             self._operations_max = max(used * REDUCTION, OPERATIONS_MIN)
 
+    def hold_heavy(self, is_held: bool) -> None:
+        """Follow the inbox. A full queue has work for half a second, which would keep the node from its socket."""
+        self._holds_heavy = is_held
+        if is_held and self._operations_max > FLOODED_OPERATIONS_MIN:
+            self._operations_max *= REDUCTION
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether the first of `unanswered` may have another reply."""
+        return not self._holds_heavy or self._node.shares.rank(self.unanswered[0].keyspace) < HEAVY
+
     # ---- hooks of the router ----
 
     def send(self, now_ns: int) -> None:
-        if self.unanswered:
+        if self.unanswered and self.may_continue:
             rest = self.unanswered.popleft()
             if rest.deadlines_ns[0] < now_ns + self.timeout_ns // 4:
                 self._finish(rest, Overloaded("too many large reads were ahead of this one; send it again"))

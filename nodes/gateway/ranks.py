@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import compress
 from operator import attrgetter
 
 from msgspec import MsgspecError, Struct, json
 
+from bus_kv.core.inbox import RANKS
 from bus_kv.core.machine import PLAIN, Calls, Received
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.codec import Codec, codec_of, decode_cbor
@@ -24,6 +24,7 @@ class _Named(Struct, gc=False):
 
 
 _decode_named, _keyspace = json.Decoder(_Named).decode, attrgetter("keyspace")
+_IS_RANK = [bytes(byte == rank for byte in range(256)) for rank in range(RANKS)]
 
 
 def by_rank(node: Context, request: Received | Calls) -> Sequence[tuple[int, Received | Calls]]:
@@ -49,10 +50,8 @@ def calls_by_rank(node: Context, calls: Calls) -> list[tuple[int, Calls]]:
     if len(distinct := {*ranks.values()}) == 1:
         return [(distinct.pop(), calls)]
     rank_of = {name: ranks[keyspace] for name, keyspace in charged.items()}
-    column = [*map(rank_of.__getitem__, names)]
-    return [
-        (rank, calls.select([*compress(range(len(column)), map(rank.__eq__, column))])) for rank in sorted(distinct)
-    ]
+    column = bytes(map(rank_of.__getitem__, names))
+    return [(rank, calls.where(column.translate(_IS_RANK[rank]))) for rank in sorted(distinct)]
 
 
 def keyspace_of(node: Context, message: Received, named: str | None = None) -> str:

@@ -490,6 +490,8 @@ class Requests:
         bodies, headers, failure = self._refusals[0]
         self.endpoints[calls.verb].record(0, failure, len(calls.bodies))
         in_json, in_cbor = bodies[Codec.JSON], bodies[Codec.CBOR]
+        if max(calls.bodies) < min(CBOR_STARTS):
+            return Replies(calls.replies, [in_json] * len(calls.bodies), headers)
         refusals = [in_cbor if body[:1] in CBOR_STARTS else in_json for body in calls.bodies]
         return Replies(calls.replies, refusals, headers)
 

@@ -10,6 +10,7 @@ from itertools import product
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusyError
+from bus_kv.local.cluster import ClusterError
 from bus_kv.tools.bench.measure import Timing, run_callers
 from tests.bench.rounds import Spread, private_cluster, until_idle
 from tests.bench.stores import FLUSH_DUE_S, build_generator, output_of
@@ -43,7 +44,12 @@ async def measure_tenants(plan: Experiment, setup: Setup) -> Rows:
         for workload, flood in product(plan.workloads, plan.clients or FLOODS):
             job, seconds = heavy | {"verb": workload, "callers": plan.callers}, plan.timing.seconds
             if flood == "open":
-                job["per_s"] = OVERLOAD * (await _generate(cluster, generator, job, seconds=seconds / 2))["per_s"]
+                await asyncio.sleep(FLUSH_DUE_S)
+                await until_idle(cluster)
+                capacity = await _generate(cluster, generator, job, seconds=seconds / 2)
+                if capacity["failed"]:  # a timeout would make the flood a light load
+                    raise ClusterError(f"the capacity is unknown, because calls have failed: {capacity['failed']}")
+                job["per_s"] = OVERLOAD * capacity["per_s"]
             rounds = []
             for i in range(plan.rounds):
                 setup.note(f"round {i + 1} of {plan.rounds}: a flood of {workload}s, {flood}")

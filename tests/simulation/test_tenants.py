@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bus_kv.core.inbox import Inbox, turn
-from bus_kv.core.machine import Calls, Ready, Received, Replies
+from bus_kv.core.machine import Calls, HeavyHeld, Ready, Received, Replies
 from bus_kv.errors import Overloaded
 from bus_kv.protocol.codec import decode_body, encode_cbor, encode_json
 from nodes.gateway.ranks import by_rank, calls_by_rank
@@ -107,7 +107,10 @@ class Processor:
             turn(self, self.inbox, self.now_ns, 2**63)  # type: ignore[arg-type]
             self._count(self.refused, *self.inbox.take_late(self.now_ns))
 
-    def step(self, calls: Calls, now_ns: int) -> None:
+    def step(self, calls: Calls | HeavyHeld, now_ns: int) -> None:
+        if isinstance(calls, HeavyHeld):
+            self.node.gateway.hold_heavy(calls.is_held)
+            return
         self._operations += len(calls.bodies)
         self.now_ns += 40_000 * len(calls.bodies)
         self.node.shares.charge_each([reply.split()[1].decode() for reply in calls.replies], ())
@@ -136,6 +139,20 @@ def test_a_light_keyspace_is_served_at_once_beside_a_flood(flood_per_s: int, enc
     assert processor.slowest_ms["light"] < 80
     assert processor.served["default"] > 2000
     assert processor.refused["default"] > flood_per_s // 3
+
+
+def test_a_flood_shortens_the_queues_of_the_gateway_and_a_large_value_does_not() -> None:
+    processor = Processor()
+    gateway = processor.node.gateway
+    room = gateway.room(HEAVIEST)
+    processor.node.shares.charge("default", 10**6)
+    for _ in range(20):
+        bodies = [encode_json({"keyspace": "light", "value": "x" * 200_000}), b"{}"]
+        processor.inbox.add(Calls("put", "", [b"0 light", b"0 default"], bodies), processor.now_ns)
+        turn(processor, processor.inbox, processor.now_ns, 2**63)  # type: ignore[arg-type]
+    assert gateway.room(HEAVIEST) == room
+    processor.run(2, default=190_000, light=100)
+    assert room // 16 < gateway.room(HEAVIEST) < room // 4
 
 
 def test_floods_get_equal_shares_however_much_they_send_and_a_smaller_load_gets_all() -> None:
@@ -295,6 +312,42 @@ def test_a_get_does_not_wait_for_a_column_of_large_values() -> None:
     stage.publish("get", "default", 60, key="k")
     assert stage.codes("default") == {"ok": 61}
     assert len(LARGE) < max(sizes) < 12 * len(LARGE)
+
+
+def test_large_gets_wait_while_nats_is_slow_to_take_their_replies() -> None:
+    stage = Tenants()
+    for keyspace in ("default", "light"):
+        stage.publish("put", keyspace, key="k", value=LARGE)
+    stage.rest(50)
+    stage.primary.paused_until_ns = stage.world.now_ns + 5 * MILLISECOND_NS
+    stage.publish("get", "default", 200, key="k")
+    stage.until(lambda: len(stage.replies) > 100, "half of the replies")
+    stage.primary.inbox.is_stalled = True
+    stage.rest(5)
+    answered = len(stage.replies)
+    stage.publish("get", "light", 8, key="k")
+    stage.rest(100)
+    assert len(stage.replies) == answered + 8 < len(stage.sent)
+    stage.primary.inbox.is_stalled = False
+    assert stage.codes("default") == {"ok": 201}
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_batches_are_short_only_while_another_keyspace_uses_the_node(is_shared: bool, monkeypatch: Any) -> None:
+    monkeypatch.setattr("nodes.gateway.gateway.SHARED_BATCH_MAX", 100)  # the simulator's messages are small
+    stage = Tenants()
+    stage.rest(5000)
+    stage.publish("put", "default", 2, key="k", value="v")
+    stage.publish("put", "light", is_shared, key="k", value="v")
+    stage.rest(20)
+    replica = stage.cluster.replica(stage.primary.name, "g1")
+    assert replica is not None
+    sizes, submit = list[int](), replica.submit
+    replica.submit = lambda request: sizes.append(len(request.batch.keys)) or submit(request)  # type: ignore
+    stage.primary.paused_until_ns = stage.world.now_ns + 5 * MILLISECOND_NS
+    stage.publish("put", "default", 2000, key="k", value="v")
+    assert stage.codes("default") == {"ok": 2002}
+    assert (max(sizes) <= 100) == is_shared
 
 
 # ---- rate limits ----

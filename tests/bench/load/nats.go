@@ -136,6 +136,8 @@ func jetStream(j job) client {
 	}
 }
 
+const refusalBytesMax = 64 << 10
+
 // openLoop sends plain requests to bus_kv at a fixed rate, whether or not replies come. Then it waits until
 // each has a reply, or no reply has come for callTimeout. Its latencies are those of all replies.
 func openLoop(j job, records []record, r *result) {
@@ -151,7 +153,10 @@ func openLoop(j job, records []record, r *result) {
 
 	subscription := must(nc.Subscribe(inbox+"*", func(message *nats.Msg) {
 		i := must(strconv.Atoi(message.Subject[len(inbox):]))
-		_, err := decode(message.Data)
+		var err error
+		if len(message.Data) < refusalBytesMax { // to decode large values is so slow that gigabytes of them would wait
+			_, err = decode(message.Data)
+		}
 		if len(message.Data) == 0 && message.Header.Get("Status") == "503" {
 			err = nats.ErrNoResponders
 		}

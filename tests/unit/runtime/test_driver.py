@@ -8,8 +8,10 @@ import time
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from bus_kv.core.disk import Append, LogRead
-from bus_kv.core.machine import Halt, Publish, Ready, Received, Replies, Subscribe
+from bus_kv.core.machine import Halt, HeavyHeld, Publish, Ready, Received, Replies, Subscribe
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.driver import Driver
@@ -26,7 +28,7 @@ class Patient:
 
     def step(self, event: Any, now_ns: int) -> None:
         del now_ns
-        self.seen.append(event.name)
+        self.seen += [] if isinstance(event, HeavyHeld) else [event.name]
         self.deadline_ns = NEVER_NS
 
     def on_deadline(self, now_ns: int) -> None:
@@ -130,6 +132,8 @@ class Writing(Patient):
 
 class Recording:
     """A bus and a log. Published messages are buffered until `write`."""
+
+    max_payload_bytes = 1 << 20
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -261,6 +265,21 @@ async def test_a_slow_connection_for_requests_pauses_only_heavy_ones_and_light_r
     requests.caught_up.set()
     await driver.until(lambda: len(answered) == 4)
     running.cancel()
+
+
+@pytest.mark.parametrize(("size", "is_apart"), [(200_000, True), (1 << 20, False)])
+async def test_large_replies_avoid_the_connection_between_servers_if_they_fit(size: int, is_apart: bool) -> None:
+    """The connection for requests may not know yet that max_payload was raised."""
+
+    class Large(Patient):
+        def take_ready(self, now_ns: int) -> Ready:
+            return Ready([Replies([b"inbox"], [bytes(size)]), Halt(0, "")])
+
+    servers, requests = Recording(), Recording()
+    driver = Driver(Large(), cast("Any", servers), Clock(), inbox_messages_max=10, requests=cast("Any", requests))
+    driver.wake()
+    await driver.run()
+    assert (bool(requests.done), bool(servers.done)) == (is_apart, not is_apart)
 
 
 async def test_a_caller_that_calls_all_the_time_does_not_keep_replies_from_the_machine() -> None:

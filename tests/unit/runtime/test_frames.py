@@ -7,10 +7,10 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
-from bus_kv.runtime.frames import Splitter, frame, header_block, parse_headers
+from bus_kv.runtime.frames import Splitter, frame, frames, header_block, parse_headers
 
 
 @dataclass(eq=False)
@@ -36,8 +36,22 @@ def delivery(subject: bytes, sid: bytes, reply: bytes, headers: bytes, body: byt
     return frame(b" ".join([subject, sid, reply]).strip(b" "), body, headers).replace(b"PUB", b"MSG", 1)
 
 
-@given(st.lists(MESSAGES | LINES, max_size=8), st.lists(st.integers(0, 400)))
-def test_each_message_arrives_once_and_in_order_wherever_the_reads_end(sent: list[Any], ends: list[int]) -> None:
+STREAM = [(b"b.c" if i % 50 == 7 else b"a", b"1_%d" % (i % 2), b"r%d" % i, b"", b"{}" * (i % 9)) for i in range(200)]
+"""Enough small requests for a read to be split by its lines."""
+REQUESTS = st.tuples(st.sampled_from([b"a", b"MSG", b"d"]), st.just(b"1_0"), st.just(b"5"), st.just(b""), CONTENT)
+
+
+@given(st.booleans(), st.lists(MESSAGES | LINES | REQUESTS, max_size=8), st.lists(st.integers(0, 400)))
+@example(True, [], [])
+@example(True, [(b"a", b"1_0", b"5", b"", b"x\r\nMSG a 1_0 5 1\r\ny")], [])
+@example(True, [(b"a", b"1_0", b"5", b"", b"x\r\nyz")], [18])
+@example(True, [(b"a", b"2_0", b"5", b"", b"x")] * 2, [])
+@example(True, [(b"a", b"1_0", b"", b"NATS/1.0", b"x")], [])
+def test_each_message_arrives_once_and_in_order_wherever_the_reads_end(
+    follows_stream: bool, sent: list[Any], ends: list[int]
+) -> None:
+    if follows_stream:
+        sent, ends = STREAM + sent, [sum([len(delivery(*each)) for each in STREAM]) + end for end in ends]
     pieces = [item if type(item) is bytes else delivery(*item) for item in sent]
     stream, splitter = b"".join(pieces), Splitter(RECEIVERS)
     got, others = [], b""
@@ -69,6 +83,14 @@ def test_requests_on_one_subject_form_one_column_although_others_lie_between() -
 def test_a_line_that_is_not_the_protocol_is_an_error(line: bytes) -> None:
     with pytest.raises(ValueError):  # noqa: PT011
         Splitter(RECEIVERS).split(line + b"\r\nhello\r\n")
+
+
+@pytest.mark.parametrize("addresses", [[b"a", b"b", b"c"], [b"a", b"", b"c"]])
+@pytest.mark.parametrize("bodies", [[b"no\0"] * 3, [b"no", b"other", b"no"]])
+@pytest.mark.parametrize("headers", [b"", header_block({"a": "b"})])
+def test_each_address_gets_its_body(addresses: list[bytes], bodies: list[bytes], headers: bytes) -> None:
+    expected = [frame(address, body, headers) for address, body in zip(addresses, bodies, strict=True) if address]
+    assert b"".join(frames(addresses, bodies, headers)) == b"".join(expected)
 
 
 def test_headers_are_read_as_they_were_written_and_cannot_break_a_frame() -> None:
