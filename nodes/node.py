@@ -300,7 +300,7 @@ class NodeMachine(Context):
     def take_ready(self, now_ns: int) -> Ready:
         """End the turn. Most turns have little to do, so each step is skipped unless it has work."""
         self.now_ns = now_ns
-        if self.gateway.dirty or self.gateway.outbox or (self.gateway.unanswered and self.gateway.may_continue):
+        if self.gateway.dirty or self.gateway.outbox or self.gateway.unanswered:
             self.gateway.send(now_ns)
         self.requests.operations = 0
         append = None
@@ -389,7 +389,7 @@ class NodeMachine(Context):
             self.replicas.note_deadlines(self.replicas.dirty.values())
         is_watched = self._watches.clients or self._watches.feeds.timers.next_ns < NEVER_NS
         watches_ns = self._watches.next_work_ns() if is_watched else NEVER_NS
-        if self.gateway.dirty or self.gateway.outbox or (self.gateway.unanswered and self.gateway.may_continue):
+        if self.gateway.dirty or self.gateway.outbox or self.gateway.unanswered:
             return self.now_ns
         return min(watches_ns, self.replicas.next_ns, *map(_next_ns, self._timers))
 

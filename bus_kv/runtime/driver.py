@@ -438,6 +438,7 @@ class Driver:
             async with asyncio.timeout(deadline_s):
                 await self.until(lambda: self.is_idle)
             await self._bus.flush()
+            await self._requests.flush()
 
     async def drain(self, channels: tuple[str, ...], deadline_s: float) -> None:
         """Unsubscribe from these channels. Messages that have already arrived are still delivered."""

@@ -100,9 +100,9 @@ class Splitter(Generic[R]):
         count = (len(lines) - 1) // 2
         words, bodies = b" \n ".join(lines[: 2 * count : 2]).split(b" "), lines[1 : 2 * count : 2]
         kinds, subjects, sids, replies, lengths, breaks = [words[i::6] for i in range(6)]
-        if kinds != [b"MSG"] * count or breaks != [b"\n"] * (count - 1) or not b"".join(lengths).isdigit():
+        if kinds != [b"MSG"] * count or breaks != [b"\n"] * (count - 1):
             return 0
-        if b"" in lengths or [*map(int, lengths)] != [*map(len, bodies)]:
+        if b" ".join(lengths) + b" " != b"%d " * count % (*map(len, bodies),):  # `int` may raise for a piece of a body
             return 0
         if not all([sid in self._receivers and self._receivers[sid].gathers for sid in {*sids}]):
             return 0

@@ -58,6 +58,8 @@ OPERATIONS_MIN, FLOODED_OPERATIONS_MIN = 16, 1024
 """The concurrency limit falls this far if primaries refuse requests, and if the inbox holds back a flood."""
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
+HELD_TIMER, HELD_CHECK_NS = -1, 50 * MILLISECOND_NS
+"""The timer for held gets has a number that no batch and no message has."""
 SHARED_BATCH_MAX = 384
 """Writes in a batch while several keyspaces use the node. The others wait for each step of a batch, on every member."""
 COMMIT_DELAY_FROM, COMMIT_DELAY_UNTIL, COMMIT_DELAY_NS_MAX = 24, 128, 20 * MILLISECOND_NS
@@ -94,6 +96,8 @@ class Gateway(Router[Caller]):
         self.unanswered: deque[PendingBatch[Caller]] = deque()
         """Gets that did not fit into the reply of a local replica. One such batch continues in each turn."""
         self._holds_heavy = False
+        self._held: list[PendingBatch[Caller]] = []
+        """Those of `unanswered` that wait because the inbox holds heavy keyspaces back."""
         self.start_transaction: Callable[[DataRequest, tuple[str, int], Respond], None]
         """Starts a transaction that spans groups. Set by the node."""
         self.start_alone: Callable[[Received, str], None]
@@ -308,24 +312,34 @@ class Gateway(Router[Caller]):
     def hold_heavy(self, is_held: bool) -> None:
         """Follow the inbox. A full queue has work for half a second, which would keep the node from its socket."""
         self._holds_heavy = is_held
-        if is_held and self._operations_max > FLOODED_OPERATIONS_MIN:
+        if not is_held:
+            self._check_held()
+        elif self._operations_max > FLOODED_OPERATIONS_MIN:
             self._operations_max *= REDUCTION
 
-    @property
-    def may_continue(self) -> bool:
-        """Whether the first of `unanswered` may have another reply."""
-        return not self._holds_heavy or self._node.shares.rank(self.unanswered[0].keyspace) < HEAVY
+    def _check_held(self) -> None:
+        """Let `send` look at the held gets again. They may be late by now, or light."""
+        self.unanswered += self._held
+        self._held.clear()
 
     # ---- hooks of the router ----
 
     def send(self, now_ns: int) -> None:
-        if self.unanswered and self.may_continue:
+        while self.unanswered:
             rest = self.unanswered.popleft()
             if rest.deadlines_ns[0] < now_ns + self.timeout_ns // 4:
                 self._finish(rest, Overloaded("too many large reads were ahead of this one; send it again"))
+            elif self._holds_heavy and self._node.shares.rank(rest.keyspace) >= HEAVY:
+                self._held.append(rest)
+                self.timers.start_once(HELD_TIMER, now_ns + HELD_CHECK_NS)
             else:
                 self._dispatch(rest, now_ns)
+                break
         super().send(now_ns)
+
+    def on_deadline(self, now_ns: int) -> None:
+        self._check_held()
+        super().on_deadline(now_ns)
 
     def _continue(self, rest: PendingBatch[Caller], now_ns: int) -> None:
         """A local replica answers at once. Without a pause, a column of large values would be one long turn."""

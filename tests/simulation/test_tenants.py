@@ -314,7 +314,8 @@ def test_a_get_does_not_wait_for_a_column_of_large_values() -> None:
     assert len(LARGE) < max(sizes) < 12 * len(LARGE)
 
 
-def test_large_gets_wait_while_nats_is_slow_to_take_their_replies() -> None:
+@pytest.mark.parametrize("catches_up", [True, False])
+def test_large_gets_wait_while_nats_is_slow_to_take_their_replies(catches_up: bool) -> None:
     stage = Tenants()
     for keyspace in ("default", "light"):
         stage.publish("put", keyspace, key="k", value=LARGE)
@@ -328,8 +329,9 @@ def test_large_gets_wait_while_nats_is_slow_to_take_their_replies() -> None:
     stage.publish("get", "light", 8, key="k")
     stage.rest(100)
     assert len(stage.replies) == answered + 8 < len(stage.sent)
-    stage.primary.inbox.is_stalled = False
-    assert stage.codes("default") == {"ok": 201}
+    stage.primary.inbox.is_stalled = not catches_up
+    assert stage.codes("default").keys() == ({"ok"} if catches_up else {"ok", "OVERLOADED"})
+    assert stage.slowest_ms("default") < (500 if catches_up else 1600)
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -43,6 +43,7 @@ REQUESTS = st.tuples(st.sampled_from([b"a", b"MSG", b"d"]), st.just(b"1_0"), st.
 
 @given(st.booleans(), st.lists(MESSAGES | LINES | REQUESTS, max_size=8), st.lists(st.integers(0, 400)))
 @example(True, [], [])
+@example(True, [(b"a", b"1_0", b"5", b"", b"x\r\nMSG a 1_0 5 %b\r\ny" % (b"1" * 5000))], [])
 @example(True, [(b"a", b"1_0", b"5", b"", b"x\r\nMSG a 1_0 5 1\r\ny")], [])
 @example(True, [(b"a", b"1_0", b"5", b"", b"x\r\nyz")], [18])
 @example(True, [(b"a", b"2_0", b"5", b"", b"x")] * 2, [])
