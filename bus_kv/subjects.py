@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -46,27 +47,37 @@ class Address(NamedTuple):
     """Whether it names a shard or a node."""
 
 
+ENVELOPE_ADDRESS = Address("", "", "", True)
+"""The address of `node_relay`."""
+
+
+@lru_cache(1024)
+def address_of(root: str, subject: bytes) -> Address:
+    """Take apart a subject from `verb` or `shard_verb`, with or without a keyspace."""
+    match tokens := subject.decode(errors="replace")[len(root) + 1 :].split("."):
+        case ["node", _, "verb", verb, *scope]:
+            return Address(verb, ".".join(scope), "", True)
+        case ["shard", shard, verb, *scope]:
+            return Address(verb, ".".join(scope), shard, True)
+        case ["node", name, "inbox"] if name.endswith(RELAY):
+            return ENVELOPE_ADDRESS
+        case _:
+            return Address(tokens[0], ".".join(tokens[1:]), "", False)
+
+
 @dataclass(frozen=True, slots=True)
 class Subjects:
     root: str = "bkv"
+    _own_start: bytes = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not _ROOT_PATTERN.match(self.root):
             raise ValueError(f"root {self.root!r} is not a subject: use letters, digits, '-' and '_' between dots")
+        object.__setattr__(self, "_own_start", f" {self.root}.".lower().encode())
 
     def verb(self, verb: str, node: str = "") -> str:
         """Return the subject of a verb on the given node (default: any node)."""
         return f"{self.root}.node.{node}.verb.{verb}" if node else f"{self.root}.{verb}"
-
-    def address_of(self, subject: str) -> Address:
-        """Take apart a subject from `verb` or `shard_verb`, with or without a keyspace."""
-        match tokens := subject[len(self.root) + 1 :].split("."):
-            case ["node", _, "verb", verb, *scope]:
-                return Address(verb, ".".join(scope), "", True)
-            case ["shard", shard, verb, *scope]:
-                return Address(verb, ".".join(scope), shard, True)
-            case _:
-                return Address(tokens[0], ".".join(tokens[1:]), "", False)
 
     def are_inboxes(self, replies: bytes) -> bool:
         """Return whether a server may reply on all these subjects, which are joined by spaces. They must be ASCII.
@@ -76,7 +87,7 @@ class Subjects:
         if len(replies) > REPLY_BYTES_MAX and max(map(len, replies.split(b" "))) > REPLY_BYTES_MAX:
             return False
         text = b" " + replies.lower()
-        return not (b" $" in text or f" {self.root}.".lower().encode() in text or text.translate(None, _VISIBLE))
+        return not (b" $" in text or self._own_start in text or text.translate(None, _VISIBLE))
 
     def verb_patterns(self, node: str, verbs: Iterable[str]) -> list[str]:
         """Return a node's subscriptions for verbs, with and without a keyspace.

@@ -80,6 +80,8 @@ class Inbox:
         """The columns that requests of the same kind can join: those added since the last turn."""
         self.size = 0
         """The number of events. Each request in `Calls` counts."""
+        self.filled_ns = 0
+        """When the inbox last ceased to be empty. No request is older."""
         self.arrived_bytes = 0
         """The size of the requests that were added since the last turn."""
         self._light_ns = -LIGHT_NS
@@ -106,6 +108,8 @@ class Inbox:
 
         The inbox may extend the lists of `Calls`.
         """
+        if not self.size:
+            self.filled_ns = now_ns
         if type(event) is Calls:
             count = len(event.bodies)
             self.arrived_bytes += sum(map(len, event.bodies)) + count * FRAME_BYTES

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType, to_builtins
 
@@ -361,10 +361,13 @@ class ShardMap:
     def __post_init__(self) -> None:
         if type(self.shards) is not _Shards:
             object.__setattr__(self, "shards", _Shards(self.shards))
+        object.__setattr__(self, "_index", self.shards)
 
-    @property
-    def _index(self) -> _Shards:
-        return self.shards  # type: ignore[return-value]
+    if TYPE_CHECKING:
+
+        @property
+        def _index(self) -> _Shards:
+            """`shards`, with its real type. A property would cost each request four calls."""
 
     @property
     def round_trip_ms(self) -> int:

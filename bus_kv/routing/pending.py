@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, repeat
 from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
+import msgspec
 from msgspec import Struct
 
 from bus_kv.core.timers import NEVER_NS
@@ -398,8 +399,7 @@ class GroupQuery(Protocol):
         """Validate and return a reply. Raises MalformedRequest."""
 
 
-@dataclass(slots=True, eq=False)
-class PendingBatch(Retried, Generic[H]):
+class PendingBatch(Struct, Retried, Generic[H], eq=False, dict=True, weakref=True):
     """A batch or a query, with the state that the router needs to retry it and to report its outcome."""
 
     keyspace: str
@@ -408,7 +408,7 @@ class PendingBatch(Retried, Generic[H]):
     """The caller's handle for each operation, or one for the query. Slots share no batch with other handles."""
     deadlines_ns: Sequence[int]
     """Deadline for each handle."""
-    batch: Batch = field(default_factory=lambda: Batch(b"", []))
+    batch: Batch = msgspec.field(default_factory=lambda: Batch(b"", []))
     """Empty if there is a query."""
     query: GroupQuery | None = None
     at_one: bool = False

@@ -17,7 +17,7 @@ from bus_kv.core.disk import Append, DiscardedRead, Failed, LogRead, StateEffect
 from bus_kv.core.inbox import ByRank, Inbox, turn
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.batch import HEADERS_BYTES
+from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.nats_bus import BusError, MapStore, NatsBus, Subscription
 
@@ -226,7 +226,7 @@ class Driver:
             self._late_ns, self._next_turn = NEVER_NS, self._loop.call_later(LATE_PAUSE_S, self._on_scheduled)
             return
         try:
-            if inbox.size and inbox.oldest_ns < now_ns - inbox.wait_max_ns:
+            if inbox.size and inbox.filled_ns < now_ns - inbox.wait_max_ns > inbox.oldest_ns:
                 self._refuse_all(inbox.take_abandoned(now_ns))
             # Callers that have just got their replies send again at once. Otherwise requests stay bunched together, and
             # the client and the node alternately wait for each other.
@@ -309,7 +309,8 @@ class Driver:
                 self._bus.queue(effect.subject, effect.body, effect.headers)
             case m.Replies():
                 # The machine knows only the max_payload of the first connection.
-                fits = max(map(len, effect.bodies), default=0) + HEADERS_BYTES <= self._requests.max_payload_bytes
+                size = max(map(len, effect.bodies)) + HEADERS_BYTES if effect.bodies else 0
+                fits = size <= MAX_PAYLOAD_BYTES_MIN or size <= self._requests.max_payload_bytes
                 bus = self._requests if fits and not effect.is_light else self._bus
                 bus.queue_all(effect.subjects, effect.bodies, effect.headers)
             case m.SendRequest():

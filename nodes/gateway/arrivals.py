@@ -14,6 +14,7 @@ from bus_kv.core.machine import CALLS, ENVELOPES, PLAIN, Calls, Messages, Receiv
 from bus_kv.errors import MalformedRequest, UnknownVerb, WrongShard
 from bus_kv.protocol.operations import KEY_VERBS
 from bus_kv.protocol.shard_map import ShardMap
+from bus_kv.subjects import ENVELOPE_ADDRESS, address_of
 from nodes.context import Context
 from nodes.gateway.relay import open_envelope
 
@@ -25,10 +26,9 @@ _CHANNELS = {"request": "shard", "read": "read"}
 
 def requests_in(node: Context, messages: Messages) -> list[Received | Calls]:
     """Return the events for messages that were read together on one subject."""
-    subjects, subject = node.config.subjects, messages.subject.decode(errors="replace")
-    if subject == subjects.node_relay(node.config.id):
+    verb, scope, shard, is_direct = address = address_of(node.config.subjects.root, messages.subject)
+    if address is ENVELOPE_ADDRESS:
         return [_from_envelope(node, *each) for each in zip(messages.bodies, messages.replies, strict=True)]
-    verb, scope, shard, is_direct = subjects.address_of(subject)
     if shard and verb in _CHANNELS and not scope:
         return messages.received(_CHANNELS[verb], shard)
     keyspace = node.map.keyspace_of(shard) if shard and not scope else "default"

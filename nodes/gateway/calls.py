@@ -75,7 +75,7 @@ def decode_calls(
         values: Any = [*map(str.encode, map(_value, calls))] if row.operand == "value" else []
     except _UNDECODABLE:
         calls, keys, values, codecs = _decode_json_values(verb, bodies) or _decode_binary(verb, bodies)
-    if row.operand not in ("", "value"):
+    if row.operand and row.operand != "value":
         values = [str(operand).encode() for operand in map(attrgetter(row.operand), calls)]
     if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
         raise MalformedRequest("a key or a value is too short or too long")
@@ -83,12 +83,12 @@ def decode_calls(
     columns: Columns[Caller] = Columns(keys)
     names = [*map(_keyspace, calls)]
     columns.keyspaces = [name or keyspace for name in names] if any(names) else [keyspace] * count
-    if any(map(_id, calls)):
-        columns.clients, columns.numbers = _identities([*map(_id, calls)])
+    identities = _identities([*map(_id, calls)]) if any(map(_id, calls)) else None
     if row.effect == "read":
-        columns.clients, columns.numbers = [], []
         return columns, [*map(_level, calls)], codecs
 
+    if identities:
+        columns.clients, columns.numbers = identities
     columns.kinds, columns.values = bytearray([row.number]) * count, values or [None] * count
     if (conditions := [*map(_condition, calls)]).count(UNSET) < count:
         columns.conditions = {i: version for i, version in enumerate(conditions) if version is not UNSET}

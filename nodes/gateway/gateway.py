@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import compress, filterfalse, groupby
 from math import ceil
 from typing import Any
@@ -64,6 +64,8 @@ SHARED_BATCH_MAX = 384
 """Writes in a batch while several keyspaces use the node. The others wait for each step of a batch, on every member."""
 COMMIT_DELAY_FROM, COMMIT_DELAY_UNTIL, COMMIT_DELAY_NS_MAX = 24, 128, 20 * MILLISECOND_NS
 """After a batch of at least 24 writes, a queue waits until 128 have gathered, but for at most 20 ms."""
+_route_of = lru_cache(1024)(Route)
+"""To look a route up takes a third of the time that it takes to make one."""
 
 
 class Gateway(Router[Caller]):
@@ -138,7 +140,7 @@ class Gateway(Router[Caller]):
             self._set_reply_options(calls, columns, codecs, now_ns)
         columns.deadlines_ns = [now_ns + self.timeout_ns] * count
         self.outstanding += count
-        size = sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))
+        size = sum(map(len, columns.keys)) + (sum(map(len, filter(None, columns.values))) if columns.values else 0)
         self._bytes += size
         self._requests.operations += count
         for route, part in self._routes(columns, levels, size):
@@ -199,9 +201,10 @@ class Gateway(Router[Caller]):
         level = level or settings.consistency
         if not (range_ and range_.is_ok):
             return Route("", kind, level, keyspace)
-        own = keyspace if settings.has_rate_limit else ""
+        own, shares = keyspace if settings.has_rate_limit else "", self._node.shares
         # Equal keyspaces alternate between the two highest ranks. They share a queue, so that their batches are large.
-        return Route(range_.group, kind, level, own, rank=min(self._node.shares.rank(keyspace), HEAVY))
+        rank = min(shares.rank(keyspace), HEAVY) if shares.is_shared else HEAVY
+        return _route_of(range_.group, kind, level, own, False, rank)
 
     def _read_here(self, route: Route, gets: Columns[Caller]) -> bool:
         """Pass gets to the local replica, without queue, outbox and timer. Return False if it does not serve them."""

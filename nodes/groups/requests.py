@@ -388,8 +388,9 @@ class Requests:
             if isinstance(result, dict):
                 strip_prefixes(result)
 
-        if request.round_of or request.timer or self.rates.buckets or (type(result) is BatchReply and result.values):
-            self._charge_reply(request, result)
+        size = sum(map(len, filter(None, result.values))) if type(result) is BatchReply and result.values else 0
+        if size > BULK_BYTES or request.round_of or request.timer or self.rates.buckets:
+            self._charge_reply(request, result, size)
         if request.counted_as is not None:
             verb, level, count = request.counted_as
             took_ns, failed = node.now_ns - request.admitted_ns, 0
@@ -420,14 +421,14 @@ class Requests:
             code = result.code if isinstance(result, BusKVError) and "cold" not in result.detail else ""
             self._tracer.end(request.span, code)
 
-    def _charge_reply(self, request: Request, result: GroupResult) -> None:
+    def _charge_reply(self, request: Request, result: GroupResult, value_bytes: int) -> None:
         """Count a reply for its keyspaces. A large one also counts toward the size of this turn."""
         if request.round_of:
             self.large_writes.on_reply(request)
         if self.rates.buckets:
             self.rates.settle(request, result)
         values = result.values or () if isinstance(result, BatchReply) else ()
-        size = page_size(result)[1] if isinstance(result, dict) else sum(map(len, filter(None, values)))
+        size = page_size(result)[1] if isinstance(result, dict) else value_bytes
         if size <= BULK_BYTES:
             return
         self.operations += size // BYTES_PER_COST
