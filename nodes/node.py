@@ -146,7 +146,7 @@ class NodeMachine(Context):
         self._transactions = Transactions(self, replicas, self.requests.request_ids, self.gateway)
         self.gateway.start_transaction = self._transactions.start
         self.gateway.start_alone = self._on_verb
-        self._relay = Relay(self, effects, replicas, self.gateway, self.peers)
+        self._relay = Relay(self, effects, replicas, self.gateway, self.peers, prober)
         self._uploads = Uploads(self)
         self._unroutable = Unroutable(self, self._map_reader)
         self._handoffs = Handoffs(self, effects, disk, replicas)

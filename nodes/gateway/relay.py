@@ -28,11 +28,14 @@ from nodes.context import Context, TimedComponent
 from nodes.gateway.gateway import Gateway
 from nodes.replica import Replicas
 from nodes.status.heartbeats import Beats
+from nodes.status.prober import PeerProber
 
 CONFIRM_NS = 100 * MILLISECOND_NS
 """Shortest interval at which a node asks a primary to confirm its envelopes."""
 TRUST_NS = 250 * MILLISECOND_NS
 """A node relays for this long after a primary's last reply. A frozen primary takes the requests of this time along."""
+RARE_TRUST_NS = 3000 * MILLISECOND_NS
+"""The same, for the rare requests that miss the relay nodes. If they were forwarded, each would cost a log entry."""
 UNCONFIRMED_BYTES_MAX = 1 << 20
 """Bound of the envelopes for one primary that wait in NATS, which disconnects a slow consumer."""
 BODY_BYTES = 5
@@ -71,13 +74,18 @@ class _Link:
     unconfirmed_bytes: int = 0
     asked_ns: int = 0
     """Time of the last request for a confirmation."""
+    is_asking: bool = False
+    """Whether no reply has come since."""
 
 
 class Relay(TimedComponent):
     """Decides for each plain request whether this node answers it. No request is both relayed and executed here."""
 
-    def __init__(self, node: Context, effects: Effects, replicas: Replicas, gateway: Gateway, beats: Beats) -> None:
+    def __init__(
+        self, node: Context, effects: Effects, replicas: Replicas, gateway: Gateway, beats: Beats, prober: PeerProber
+    ) -> None:
         super().__init__(node)
+        self._prober = prober
         self._effects, self._replicas, self._gateway, self._beats = effects, replicas, gateway, beats
         self._links: defaultdict[str, _Link] = defaultdict(_Link)
         self._asked: dict[int, str] = {}
@@ -135,7 +143,8 @@ class Relay(TimedComponent):
         """Relay the requests if the primary is known to answer, and may answer their callers."""
         node, link, beat = self._node, self._links[primary], self._beats.get(primary)
         # The reply to a forwarded batch counts too. So forwarding finds out when a node may relay again.
-        is_recent = node.now_ns < self._gateway.peers[primary].replied_ns + TRUST_NS
+        silence_ns = node.now_ns - self._gateway.peers[primary].replied_ns
+        is_recent = silence_ns < TRUST_NS or (silence_ns < RARE_TRUST_NS and self._is_rare(link))
         if not is_recent or beat is None or beat.forbidden or node.config.forbidden():
             return False
         # Only the NATS server that got a request from another cluster can route its reply.
@@ -143,10 +152,18 @@ class Relay(TimedComponent):
         if is_relayed := link.is_open and can_reply and link.unconfirmed_bytes < UNCONFIRMED_BYTES_MAX:
             self._send(primary, calls, replies)
         if node.now_ns >= link.asked_ns + CONFIRM_NS:  # in the same write as the envelope, so that it wakes no node
-            link.asked_ns = node.now_ns
+            link.asked_ns, link.is_asking = node.now_ns, True
             self._ask(primary, b"")
             self.timers.start(primary, node.now_ns + node.answer_within_ns, partial(self._forget, primary))
         return is_relayed
+
+    def _is_rare(self, link: _Link) -> bool:
+        """Return whether relay nodes attract the requests, and this node awaits no confirmation.
+
+        A frozen primary then takes one more envelope along, beside all those of the relay nodes.
+        """
+        relay_nodes, peers = self._prober.relay_nodes, self._prober.peers
+        return not link.is_asking and any([id in peers and peers[id].weights for id in relay_nodes])
 
     def _send(self, primary: str, calls: Calls, replies: bytes) -> None:
         count, link = len(calls.bodies), self._links[primary]
@@ -179,7 +196,7 @@ class Relay(TimedComponent):
         if (primary := self._asked.pop(event.correlation, None)) is None:
             return False
         link = self._links[primary]
-        link.is_open = event.body == b""
+        link.is_open, link.is_asking = event.body == b"", False
         if link.is_open:
             self._gateway.peers[primary].replied_ns = self._node.now_ns
             self._forget(primary, event.correlation)
