@@ -47,7 +47,7 @@ async def measure_tenants(plan: Experiment, setup: Setup) -> Rows:
                 await asyncio.sleep(FLUSH_DUE_S)
                 await until_idle(cluster)
                 capacity = await _generate(cluster, generator, job, seconds=seconds / 2)
-                if capacity["failed"]:  # a timeout would make the flood a light load
+                if capacity["failed"].keys() - {"OVERLOADED"}:  # a timeout would make the flood a light load
                     raise ClusterError(f"the capacity is unknown, because calls have failed: {capacity['failed']}")
                 job["per_s"] = OVERLOAD * capacity["per_s"]
             rounds = []

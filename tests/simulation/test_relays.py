@@ -106,6 +106,33 @@ def test_one_follower_of_each_group_gets_the_requests_for_several_primaries(spre
     assert spread.suspicions == []
 
 
+@pytest.mark.parametrize("has_relay_nodes", [True, False])
+def test_a_rare_request_is_relayed_only_beside_those_of_relay_nodes_and_a_frozen_primary_gets_one(
+    spread: Spread, has_relay_nodes: bool
+) -> None:
+    spread.load(700 * has_relay_nodes)
+    busy = {*spread.weights, *spread.primaries}
+    node = machine_of(next(each for each in spread.cluster.nodes if each.name not in busy))
+
+    def is_relayed() -> bool:
+        before = node.requests.endpoints["put"].requests + node.gateway.outstanding
+        node_process = spread.cluster.peers[node.config.id]
+        subject = spread.cluster.subjects.verb("put")
+        node_process.receive(node_process.life, Received("verb", subject, b'{"key":"a","value":"v"}', "_INBOX.x.0.0"))
+        spread.rest(1)
+        has_stayed = node.requests.endpoints["put"].requests + node.gateway.outstanding > before
+        spread.rest(20)
+        return not has_stayed
+
+    for _ in range(3):  # the link opens
+        is_relayed()
+    spread.rest(400)
+    assert is_relayed() == has_relay_nodes
+    spread.rest(300)
+    spread.primary.pause(HOUR_NS)
+    assert [is_relayed(), is_relayed()] == [has_relay_nodes, False]
+
+
 @pytest.mark.slow
 def test_a_frozen_relay_node_is_noticed_and_outweighed() -> None:
     spread = Spread()
