@@ -112,13 +112,13 @@ def test_a_rare_request_is_relayed_only_beside_those_of_relay_nodes_and_a_frozen
 ) -> None:
     spread.load(700 * has_relay_nodes)
     busy = {*spread.weights, *spread.primaries}
-    node = machine_of(next(each for each in spread.cluster.nodes if each.name not in busy))
+    process = next(each for each in spread.cluster.nodes if each.name not in busy)
+    node, subject = machine_of(process), spread.cluster.subjects.verb("put")
+    request = Received("verb", subject, b'{"key":"a","value":"v"}', "_INBOX.caller.0.0")
 
     def is_relayed() -> bool:
         before = node.requests.endpoints["put"].requests + node.gateway.outstanding
-        node_process = spread.cluster.peers[node.config.id]
-        subject = spread.cluster.subjects.verb("put")
-        node_process.receive(node_process.life, Received("verb", subject, b'{"key":"a","value":"v"}', "_INBOX.x.0.0"))
+        process.receive(process.life, request)
         spread.rest(1)
         has_stayed = node.requests.endpoints["put"].requests + node.gateway.outstanding > before
         spread.rest(20)
