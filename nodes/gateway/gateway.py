@@ -65,7 +65,7 @@ SHARED_BATCH_MAX = 384
 COMMIT_DELAY_FROM, COMMIT_DELAY_UNTIL, COMMIT_DELAY_NS_MAX = 24, 128, 20 * MILLISECOND_NS
 """After a batch of at least 24 writes, a queue waits until 128 have gathered, but for at most 20 ms."""
 _route_of = lru_cache(1024)(Route)
-"""To look a route up takes a third of the time that it takes to make one."""
+"""To look a route up takes about half the time that it takes to make one."""
 
 
 class Gateway(Router[Caller]):
