@@ -131,6 +131,7 @@ class DistributedKVDB:
     delete_many = blocking(Client.delete_many)
     refresh_many = blocking(Client.refresh_many)
     delete_prefix = blocking(Client.delete_prefix)
+    clear = blocking(Client.clear)
     scan = blocking(Client.scan)
     count = blocking(Client.count)
     history = blocking(Client.history)
@@ -160,7 +161,7 @@ class DistributedKVDB:
         return background.iterate(result) if isinstance(result, AsyncIterator) else result
 
     async def _invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        if (method.__kwdefaults__ or {}).get("keyspace"):
+        if (method.__kwdefaults__ or {}).get("keyspace") or method is Client.clear:
             await self._ensure_shard()  # the method accesses keys
         result = method(self._db, *arguments, **options)
         return await result if isawaitable(result) else result
@@ -432,10 +433,11 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
     history = typed_blocking(KeyspaceHandle.history)
     watch = _blocking_watch(KeyspaceHandle.watch)
     batch = blocking(KeyspaceHandle.batch)
-    delete = blocking(KeyspaceHandle.delete)
+    delete = typed_blocking(KeyspaceHandle.delete)
     purge = blocking(KeyspaceHandle.purge)
     delete_many = blocking(KeyspaceHandle.delete_many)
     delete_prefix = blocking(KeyspaceHandle.delete_prefix)
+    clear = blocking(KeyspaceHandle.clear)
     touch = blocking(KeyspaceHandle.touch)
     refresh = blocking(KeyspaceHandle.refresh)
     refresh_many = blocking(KeyspaceHandle.refresh_many)

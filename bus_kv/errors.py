@@ -50,6 +50,10 @@ class ErrorDetail(TypedDict, total=False):
     slice: str
     """The first slice of a reply that is larger than a message."""
     format: int
+    reason: str
+    """Why an incr was refused: "bounds" or "absent"."""
+    expires_at: int
+    """With the reason "bounds": when the counter expires, in milliseconds since the Unix epoch."""
     limit: str
     """The rate limit of a keyspace that has caused OVERLOADED."""
 

@@ -458,10 +458,11 @@ class Replica:
         batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
         may_be_gained = len(batch) > 1 and bool(self.store.inherited)
+        before, end = self.log.last, rest[0][0] if rest else None
 
         def on_deleted(_: Request, reply: GroupResult) -> None:
             assert isinstance(reply, BatchReply | BusKVError)
-            request.respond(delete_prefix_result(query, reply, may_be_gained))
+            request.respond(delete_prefix_result(query, reply, may_be_gained, before, end))
 
         deletion = Request(batch, batch.encode(), request.epoch, request.deadline_ns, on_deleted)
         deletion.trace, deletion.last_handoff = request.trace, request.last_handoff
@@ -522,12 +523,17 @@ def delete_prefix_batch(query: r.DeletePrefixRequest, page: ScanPage) -> Batch:
 
 
 def delete_prefix_result(
-    query: r.DeletePrefixRequest, reply: BatchReply | BusKVError, may_be_gained: bool
+    query: r.DeletePrefixRequest,
+    reply: BatchReply | BusKVError,
+    may_be_gained: bool,
+    before: b.Version,
+    end: bytes | None = None,
 ) -> DeletedPage | BusKVError:
     """Return the number of deleted keys, the last version, and where to continue.
 
-    `may_be_gained` means that the scan found keys that a handoff may have brought. If the first execution found none,
-    they are reported as `skipped` and stay, because this may be a late duplicate of the request.
+    The scan of this execution has stopped at `end`. That says nothing if the reply is from an earlier execution, which
+    has no version after `before`. `may_be_gained` means that the scan found keys that a handoff may have brought. A
+    repeat reports them as `skipped` and leaves them, because it may be a late duplicate of the request.
     """
     if isinstance(reply, BusKVError):
         return reply
@@ -539,8 +545,11 @@ def delete_prefix_result(
     has_keys, deleted = len(reply.outcomes) > 1, reply.outcomes.count(b.DELETED)
     has_more = has_keys and (reply.outcomes[-1] == b.MISSING or not deleted)
     version = [*versions[-1]] if versions else None
-    page = DeletedPage(deleted=deleted, version=version, next=query.start if has_more else None)
-    return {**page, "skipped": True} if may_be_gained and len(reply.outcomes) == 1 else page
+    is_new = max(versions, default=before) > before
+    page = DeletedPage(
+        deleted=deleted, version=version, next=(end if is_new and end else query.start) if has_more else None
+    )
+    return {**page, "skipped": True} if may_be_gained and not is_new else page
 
 
 class Replicas(dict[str, Replica]):

@@ -54,6 +54,12 @@ def as_condition(if_version: Condition, *, if_absent: bool = False) -> Condition
     return b.as_version(if_version)
 
 
+def as_bound(name: str, bound: int | None) -> str | None:
+    if bound is not None:
+        check_kind(name, bound, int)
+    return None if bound is None else str(bound)
+
+
 def as_timeout(timeout_s: float) -> float:
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, (int, float)):
         raise _wrong_kind("timeout_s", "a number of seconds", timeout_s)

@@ -21,6 +21,7 @@ from typing import Any, overload
 from bus_kv.client import queries
 from bus_kv.client.arguments import (
     Text,
+    as_bound,
     as_bytes,
     as_condition,
     as_key,
@@ -54,7 +55,14 @@ from bus_kv.knobs import SCAN_LIMIT_MAX, TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Condition
 from bus_kv.protocol.codec import decode_body, encode_cbor, shaped
-from bus_kv.protocol.operations import KIND_NAMES
+from bus_kv.protocol.operations import (
+    KEY_VERBS,
+    KIND_NAMES,
+    RETURNS_PREVIOUS,
+    VARIANTS,
+    IncrArguments,
+    kind_and_operand,
+)
 from bus_kv.protocol.replies import OperationResult
 from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.verbs import parse_request, parse_request_id
@@ -173,6 +181,7 @@ class Client(ClientBase):
         keyspace: str = "default",
         request_id: str | None = None,
         expires_at: int | None = None,
+        previous: bool = False,
         timeout_s: float | None = None,
     ) -> Receipt:
         """Write a key. With `ttl_ms`, the key expires after that many milliseconds.
@@ -181,6 +190,9 @@ class Client(ClientBase):
 
         Raises PreconditionFailed if `if_absent` or `if_version` does not hold. `if_version` takes the `version` of
         an entry, so None requires the key to be absent.
+
+        With `previous`, the receipt has the value that the put has replaced. Both values together may have
+        `sizes.value` bytes. Beyond that, the put raises PreconditionFailed and writes nothing.
 
         Pass a `request_id` ("<client>:<number>") to repeat a write safely after OutcomeUnknown or a restart of the
         program. By default the cluster remembers it for one hour. The client's own retries do not need one.
@@ -191,8 +203,9 @@ class Client(ClientBase):
         name, encoded = as_key(key), as_bytes(value, "a value")
         if len(encoded) > self._value_bytes_max:
             await self._check_large(encoded, timeout_s)
+        kind = b.PUT if previous is False else _with_previous("put", previous)
         return await self._write(
-            b.PUT, name, encoded, keyspace, consistency, condition, ttl_ms, request_id, timeout_s, expires_at
+            kind, name, encoded, keyspace, consistency, condition, ttl_ms, request_id, timeout_s, expires_at
         )
 
     async def _write(
@@ -207,7 +220,9 @@ class Client(ClientBase):
         request_id: str | None,
         timeout_s: float | None,
         expires_at: int | None = None,
+        arguments: Body | None = None,
     ) -> Receipt:
+        """`arguments` are the fields of the verb from which `value` was made, if it is the operand of a command."""
         if consistency is not None or keyspace != "default":
             check_scope(keyspace, consistency)
         if expires_at is not None:
@@ -218,7 +233,8 @@ class Client(ClientBase):
         elif ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
         if request_id is not None:
-            body = Body(key=key, value=value, keyspace=keyspace, consistency=consistency, ttl_ms=ttl_ms)
+            body = Body(key=key, keyspace=keyspace, consistency=consistency, ttl_ms=ttl_ms)
+            body |= arguments or Body(value=value, previous=kind in RETURNS_PREVIOUS or None)
             return await self._write_with_id(request_id, kind, body, condition, timeout_s)
         timeout_ns = 0 if timeout_s is None and self.timeout_s is None else self._timeout_ns(timeout_s)
         future: asyncio.Future[Receipt] = self._new_future()
@@ -257,11 +273,16 @@ class Client(ClientBase):
         if_version: Condition = LEFT_OUT,
         keyspace: str = "default",
         request_id: str | None = None,
+        previous: bool = False,
         timeout_s: float | None = None,
     ) -> Receipt:
-        """Delete a key. If it does not exist, the receipt has `found` False and no version. Options are as in `put`."""
+        """Delete a key. If it does not exist, the receipt has `found` False and no version. Options are as in `put`.
+
+        Of several callers that delete a key with `previous`, exactly one gets its value.
+        """
+        kind = b.DELETE if previous is False else _with_previous("delete", previous)
         return await self._write(
-            b.DELETE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id, timeout_s
+            kind, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id, timeout_s
         )
 
     async def purge(
@@ -334,6 +355,10 @@ class Client(ClientBase):
         by: int = 1,
         *,
         ttl_ms: int | None = None,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        if_exists: bool = False,
+        if_version: Condition = LEFT_OUT,
         consistency: str | None = None,
         keyspace: str = "default",
         request_id: str | None = None,
@@ -341,11 +366,23 @@ class Client(ClientBase):
     ) -> Count:
         """Atomically add `by` to a key's value, a decimal integer of any length. An absent key counts as 0.
 
-        `ttl_ms` applies only if this call creates the key. Raises PreconditionFailed if the value is not an integer.
+        `ttl_ms` applies only if this call creates the key. Other options are as in `put`.
+
+        Raises PreconditionFailed, and writes nothing, if the value is not an integer or a condition does not hold.
+        Its `detail["reason"]` is "bounds" if the sum would be below `minimum` or above `maximum`. `detail` then also
+        has the `expires_at` of a counter with a TTL. The reason is "absent" if `if_exists` does not hold.
         """
         check_kind("by", by, int)
+        check_kind("if_exists", if_exists, bool)
+        low, high, name = as_bound("minimum", minimum), as_bound("maximum", maximum), as_key(key)
+        own = IncrArguments(key=name, by=str(by), minimum=low, maximum=high, if_exists=if_exists)
+        kind, operand = kind_and_operand(KEY_VERBS["incr"], own)
+        body, condition = (
+            Body(by=str(by), minimum=low, maximum=high, if_exists=if_exists or None),
+            as_condition(if_version),
+        )
         count = await self._write(
-            b.INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms, request_id, timeout_s
+            kind, name, operand, keyspace, consistency, condition, ttl_ms, request_id, timeout_s, arguments=body
         )
         assert isinstance(count, Count)
         return count
@@ -356,15 +393,16 @@ class Client(ClientBase):
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
         check_kind("request_id", request_id, str)
         parse_request_id(request_id)
-        by = (body.pop("value") or b"").decode() if kind == b.INCR else None
-        fields = given(**body) | given(by=by)
+        fields = given(**body)
         fields |= Body(ttl_ms=body["ttl_ms"]) if kind == b.TOUCH else {}  # null removes the TTL
         fields |= {} if condition is LEFT_OUT else Body(if_version=condition)
         call = partial(self.call, timeout_s=timeout_s)
         reply = await queries.OPERATION[KIND_NAMES[kind]].send(call, fields | given(request_id=request_id))
         version = b.as_version(reply["version"]) if reply["version"] else None
         receipt = (reply["shard"], version, reply["found"], reply["consistency"], self._status)
-        return Count(*receipt, text=value.decode()) if (value := reply.get("value")) else Receipt(*receipt)
+        if value := reply.get("value"):
+            return Count(*receipt, text=value.decode(), expires_at=reply.get("expires_at"))
+        return Receipt(*receipt, reply.get("previous"))
 
     # ---- bulk operations ----
 
@@ -376,6 +414,7 @@ class Client(ClientBase):
         ttl_ms: int | None = None,
         keyspace: str = "default",
         expires_at: Mapping[Any, int] | None = None,
+        if_absent: bool = False,
         timeout_s: float | None = None,
     ) -> list[Receipt]:
         """Write any number of keys, not atomically. Return the receipts in order.
@@ -383,11 +422,15 @@ class Client(ClientBase):
         `expires_at` maps keys to their exact expiry time, in milliseconds since 1970. A key whose time has passed
         expires at once. The other keys get `ttl_ms`.
 
+        With `if_absent`, a key that exists is left alone, and that is no failure. Its receipt has `found` True and no
+        version.
+
         If some writes fail, the others still complete, and then the first failure is raised. After OutcomeUnknown,
         repeat the call: the unfinished writes cannot overtake the new ones.
         """
         if ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
+        check_kind("if_absent", if_absent, bool)
         pairs = [*(items.items() if isinstance(items, Mapping) else items)]
         keys = [as_bytes(key) for key, _ in pairs]
         values = [as_bytes(value, "a value") for _, value in pairs]
@@ -400,7 +443,13 @@ class Client(ClientBase):
             for key, time_ms in expires_at.items():
                 check_whole("expires_at", time_ms, 1, b.EXPIRES_AT_MAX)
                 ttls_ms[as_bytes(key)] = -time_ms
-        return await self._submit_many(b.PUT, keys, values, keyspace, consistency, timeout_s, ttls_ms)
+        absent = dict.fromkeys(keys) if if_absent else None
+        outcomes = await self._submit_many(b.PUT, keys, values, keyspace, consistency, timeout_s, ttls_ms, absent)
+        for i, outcome in enumerate(outcomes if absent else ()):
+            if isinstance(outcome, PreconditionFailed):
+                shard = self._session.map and self._session.map.shard_of(keyspace, keys[i])
+                outcomes[i] = Receipt(shard.id if shard else "", None, True, "quorum")  # a refusal waits for a majority
+        return outcomes
 
     async def get_many(
         self,
@@ -456,7 +505,7 @@ class Client(ClientBase):
         consistency: str | None,
         timeout_s: float | None,
         ttls_ms: Mapping[bytes, int] | None = None,
-        versions: Mapping[bytes, b.Version] | None = None,
+        versions: Mapping[bytes, b.Version | None] | None = None,
     ) -> list[Any]:
         """Return the outcomes, or raise the first failure. A key that lacks its version in `versions` is no failure."""
         check_scope(keyspace, consistency)
@@ -620,7 +669,19 @@ class Client(ClientBase):
 
     async def delete_prefix(self, prefix: Text, *, keyspace: str = "default", timeout_s: float | None = None) -> int:
         """Delete all keys with a prefix, not atomically. Return the number of deleted keys."""
-        operation = given(op="delete_prefix", prefix=as_bytes(prefix, "a prefix"))
+        return await self._delete_pages(
+            given(op="delete_prefix", prefix=as_bytes(prefix, "a prefix")), keyspace, timeout_s
+        )
+
+    async def clear(self, *, keyspace: str, timeout_s: float | None = None) -> int:
+        """Delete all keys of a keyspace, not atomically, and return their number. The keyspace has to be named.
+
+        Watches get a delete for each key, and the history keeps the values. A key that is written meanwhile may stay.
+        The keys of locks are deleted too, so keep locks in a keyspace that is never cleared.
+        """
+        return await self._delete_pages(given(op="clear", confirm=keyspace), keyspace, timeout_s)
+
+    async def _delete_pages(self, operation: dict[str, object], keyspace: str, timeout_s: float | None) -> int:
         deleted, more, limit = 0, True, TimeLimit(timeout_s, self.timeout_s)
         while more:
             try:
@@ -631,6 +692,7 @@ class Client(ClientBase):
                 raise _in_bulk(error) from None
             page = shaped(result, OperationResult)
             deleted, more = deleted + page["deleted"], page["more"]
+            operation |= given(cursor=page.get("cursor"))
         return deleted
 
     async def batch(
@@ -744,15 +806,20 @@ class KeyspaceHandle(HandleBase[V, W]):
 
     A handle has every data method of `Client`, without the argument `keyspace`. The `value` of an entry, a
     change or a past version is decoded when it is first read, and raises ValueMismatch there if it does not fit. So
-    a scan or a watch goes on after such a value. The `text` of an entry or a change is the stored JSON.
+    a scan or a watch goes on after such a value. The same goes for the `previous` of a receipt. The `text` of an entry
+    or a change is the stored JSON.
     """
+
+    async def clear(self, *, timeout_s: float | None = None) -> int:
+        """Delete all keys of this keyspace, as `Client.clear` does."""
+        assert isinstance(self._db, Client)
+        return await self._db.clear(keyspace=self.name, timeout_s=timeout_s)
 
     get = scoped(Client.get, typed_entry)
     get_many = scoped(Client.get_many, typed_entries)
     snapshot = scoped(Client.snapshot, typed_entries)
     scan = scoped(Client.scan, typed_scan)
     watch = scoped(Client.watch, typed_watch)
-    delete = scoped(Client.delete)
     purge = scoped(Client.purge)
     delete_many = scoped(Client.delete_many)
     delete_prefix = scoped(Client.delete_prefix)
@@ -767,6 +834,11 @@ class KeyspaceHandle(HandleBase[V, W]):
     sql = scoped(Client.sql)
     sql_arrow = scoped(Client.sql_arrow)
     select_node_for_key = scoped(Client.select_node_for_key)
+
+
+def _with_previous(verb: str, previous: bool) -> int:
+    check_kind("previous", previous, bool)
+    return VARIANTS[verb].number
 
 
 def _slice_length(values: Sequence[bytes | None]) -> int:

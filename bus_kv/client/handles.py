@@ -1,7 +1,7 @@
 """What a handle adds to the client's methods: its keyspace, and the conversion of values (bus_kv/DESIGN.md).
 
 `KeyspaceHandle` in client.py lists the methods. `scoped` derives each from the client's, with its signature and
-docstring. Only the methods that take values are written out here.
+docstring. Only the methods that take values, and `delete`, are written out here.
 """
 
 from __future__ import annotations
@@ -44,10 +44,20 @@ class PutOptions(WriteOptions, total=False):
     if_version: Condition
     request_id: str | None
     expires_at: int | None
+    previous: bool
+
+
+class DeleteOptions(TypedDict, total=False):
+    consistency: str | None
+    timeout_s: float | None
+    if_version: Condition
+    request_id: str | None
+    previous: bool
 
 
 class PutManyOptions(WriteOptions, total=False):
     expires_at: Mapping[Any, int] | None
+    if_absent: bool
 
 
 class BatchOptions(TypedDict, total=False):
@@ -61,6 +71,8 @@ class HandleClient(Database, Protocol):
     """The methods of `Client` that the written-out methods use."""
 
     async def put(self, key: Text, value: Text, *, keyspace: str, **options: Unpack[PutOptions]) -> Receipt: ...
+
+    async def delete(self, key: Text, *, keyspace: str, **options: Unpack[DeleteOptions]) -> Receipt: ...
 
     async def put_many(
         self, items: Iterable[tuple[Text, Text]], *, keyspace: str, **options: Unpack[PutManyOptions]
@@ -87,9 +99,14 @@ class HandleBase(Generic[V, W]):
         check_scope(name, None)
         self._db, self.name, self._type = db, name, ValueType(kind)
 
-    async def put(self, key: Text, value: W, **options: Unpack[PutOptions]) -> Receipt:
+    async def put(self, key: Text, value: W, **options: Unpack[PutOptions]) -> Receipt[V]:
         """Write a key as `Client.put` does. Raises ValueMismatch, and writes nothing, if the value does not fit."""
-        return await self._db.put(key, self._type.encode(key, value), keyspace=self.name, **options)
+        receipt = await self._db.put(key, self._type.encode(key, value), keyspace=self.name, **options)
+        return self._type.receipt(receipt, key)
+
+    async def delete(self, key: Text, **options: Unpack[DeleteOptions]) -> Receipt[V]:
+        """Delete a key as `Client.delete` does."""
+        return self._type.receipt(await self._db.delete(key, keyspace=self.name, **options), key)
 
     async def put_many(
         self, items: Mapping[Any, W] | Iterable[tuple[Text, W]], **options: Unpack[PutManyOptions]
@@ -164,7 +181,7 @@ class HandleBase(Generic[V, W]):
     ) -> list[dict[str, Any]]:
         """Send operations as `Client.batch` does. The `value` of a put, and in the result of a get, has the type.
 
-        A get whose value does not fit has the `code` VALUE_MISMATCH.
+        A get whose value does not fit has the `code` VALUE_MISMATCH. The `previous` of a write is the stored bytes.
         """
         encoded = [*operations]
         for i, op in enumerate(encoded):

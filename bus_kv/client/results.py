@@ -20,19 +20,20 @@ Value = TypeVar("Value", default=bytes)
 class StatusClient(Protocol):
     """Queries the state of a write. Implemented in queries.py, because the session may not import asyncio."""
 
-    async def state(self, receipt: Receipt, timeout_s: float | None) -> str:
+    async def state(self, receipt: Receipt[Any], timeout_s: float | None) -> str:
         """Return the write's current state."""
 
-    async def wait_for(self, receipt: Receipt, level: str, timeout_s: float | None) -> None:
+    async def wait_for(self, receipt: Receipt[Any], level: str, timeout_s: float | None) -> None:
         """Wait until the write reaches this level."""
 
 
 @dataclass(eq=False, slots=True)
-class Receipt:
+class Receipt(Generic[Value]):
     """The result of a write.
 
     `version` is the write's (epoch, seq), or None if a delete or touch found no key. `found` says whether the key
-    existed before. `consistency` is the level at which the write was acknowledged.
+    existed before. `consistency` is the level at which the write was acknowledged. `previous` is the value before
+    a put or delete with `previous=True`, and None if the key was absent.
     """
 
     shard: str
@@ -40,6 +41,7 @@ class Receipt:
     found: bool
     consistency: str
     _source: StatusClient | None = field(default=None, repr=False)
+    previous: Value | None = None
     _state: str | None = field(default=None, init=False, repr=False)
 
     async def state(self, *, timeout_s: float | None = None) -> str:
@@ -83,9 +85,10 @@ class Receipt:
 
 @dataclass(eq=False, slots=True)
 class Count(Receipt):
-    """The result of `incr`: a receipt with the counter's new value."""
+    """The result of `incr`: a receipt with the counter's new value, and its `expires_at` as in an `Entry`."""
 
     text: str = field(default="", kw_only=True)
+    expires_at: int | None = field(default=None, kw_only=True)
 
     @property
     def value(self) -> int:

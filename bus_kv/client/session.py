@@ -24,7 +24,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages.delta import apply_delta, decode_delta
-from bus_kv.protocol.operations import KIND_NAMES
+from bus_kv.protocol.operations import KIND_NAMES, RETURNS_PREVIOUS
 from bus_kv.protocol.public_map import PublicMap
 from bus_kv.protocol.replies import BatchResults, OperationOutcome
 from bus_kv.protocol.requests import Body, CheckedTxn, DataRequest
@@ -244,12 +244,15 @@ class Session(Router[H]):
             found = map(bool, reply.outcomes.translate(b.WAS_FOUND))
             level, status = repeat(batch.consistency), repeat(self.status)
             columns = (pending.shards(), versions, found, level, status)
-            if not reply.values:
-                return [*map(Receipt, *columns)]
-            return [
-                Receipt(*fields) if value is None else Count(*fields, text=value.decode())
-                for *fields, value in zip(*columns, reply.values, strict=False)
-            ]
+            receipts: list[Receipt] = [*map(Receipt, *columns)]  # type: ignore[arg-type]  # it cannot infer the default
+            for i, value in enumerate(reply.values or ()):
+                own = receipts[i]
+                if batch.kinds[i] in RETURNS_PREVIOUS:
+                    own.previous = value
+                elif value is not None:
+                    fields = own.shard, own.version, own.found, own.consistency, self.status
+                    receipts[i] = Count(*fields, text=value.decode(), expires_at=reply.expires_at.get(i))
+            return receipts
         values = reply.values or [None] * len(batch)
         expires_at = map(reply.expires_at.get, range(len(batch))) if reply.expires_at else repeat(None)
         read = None if reply.read is None else ReadState(*reply.read)
@@ -317,7 +320,7 @@ class Session(Router[H]):
         level: str | None,
         ttls_ms: Mapping[bytes, int] | None,
         trace: str = "",
-        versions: Mapping[bytes, b.Version] | None = None,
+        versions: Mapping[bytes, b.Version | None] | None = None,
         timeout_ns: int = 0,
     ) -> None:
         """Queue many gets or writes. Keys within one group range are appended in bulk, unless they have options."""

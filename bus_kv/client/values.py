@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Generic, Protocol, Self, TypeVar, runtime_checkable
+from typing import Any, Generic, Protocol, Self, TypeVar, cast, runtime_checkable
 
 import msgspec
 from msgspec import inspect, json
 
 from bus_kv.client.arguments import Text, as_bytes
 from bus_kv.client.lossless import DataLoss, FieldMerge, check_equal
-from bus_kv.client.results import Entry, PastVersion
+from bus_kv.client.results import Entry, PastVersion, Receipt
 from bus_kv.client.watch import Change
 from bus_kv.errors import ValueMismatch
 
@@ -94,6 +94,9 @@ class ValueType(Generic[V]):
     def entry(self, stored: Entry) -> Entry[V]:
         return _TypedEntry(stored, stored.key, self)
 
+    def receipt(self, stored: Receipt, key: Text) -> Receipt[V]:
+        return cast("Receipt[V]", stored) if stored.previous is None else _TypedReceipt(stored, as_bytes(key), self)
+
     def past(self, stored: PastVersion, key: bytes) -> PastVersion[V]:
         return _TypedPastVersion(stored, key, self)
 
@@ -153,6 +156,24 @@ class _Typed(Generic[V]):
     @property
     def text(self) -> str | None:
         return None if self._stored.value is None else self._stored.value.decode()
+
+    def __repr__(self) -> str:
+        return repr(self._stored)
+
+
+class _TypedReceipt(Receipt[V]):
+    """Decodes `previous` when it is first read. The write has succeeded, even if that value does not fit."""
+
+    def __init__(self, stored: Receipt, key: bytes, kind: ValueType[V]) -> None:
+        super().__init__(stored.shard, stored.version, stored.found, stored.consistency, stored._source)
+        del self.previous
+        self._stored, self._key, self._type = stored, key, kind
+
+    def __getattr__(self, name: str) -> V:
+        if name != "previous":
+            raise AttributeError(f"a receipt has no attribute {name!r}")
+        self.previous = value = self._type.decode(self._key, self._stored.previous or b"")
+        return value
 
     def __repr__(self) -> str:
         return repr(self._stored)

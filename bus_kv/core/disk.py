@@ -15,7 +15,7 @@ from msgspec import Struct
 from bus_kv.protocol.amnesia import AmnesiaByGroup
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.integrity import Damage
-from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.logged import LoggedBatch, Returned
 from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
 from bus_kv.protocol.messages.snapshot import ChunkCursor
 from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Handoff, Ranges
@@ -394,7 +394,7 @@ class KeysIn(DiskQuery[KeyPage]):
     walk: int = 0
 
 
-RunRow: TypeAlias = tuple[Sequence[int], Sequence[int], bytes, bytes, int, int, int, dict[int, bytes]]
+RunRow: TypeAlias = tuple[Sequence[int], Sequence[int], bytes, bytes, int, int, int, dict[int, Returned]]
 """A logged batch: (numbers, indexes, outcomes, digests, epoch, first seq, time_ms, returned values)."""
 ClientRow: TypeAlias = tuple[str, int, int | None, Sequence[RunRow]]
 """(client, floor, highest number, runs). The results of other numbers up to the floor are forgotten."""

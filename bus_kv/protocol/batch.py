@@ -29,7 +29,7 @@ from msgspec import Struct
 from bus_kv import knobs
 from bus_kv.errors import ErrorBody, KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import EPOCH, SEQ, Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
-from bus_kv.protocol.operations import KIND_NAMES, KINDS, OPERATIONS, kinds_where
+from bus_kv.protocol.operations import KIND_NAMES, KINDS, OPERATIONS, PLAIN_KINDS, READS_VALUE, kinds_where
 
 # The kinds of operation that the code names. operations.py describes them.
 GET, GET_VERSION, PUT, TOUCH, INCR = KINDS["get"], KINDS["get_version"], KINDS["put"], KINDS["touch"], KINDS["incr"]
@@ -40,7 +40,7 @@ READING = kinds_where(lambda row: row.effect == "read")
 DELETING = kinds_where(lambda row: row.effect == "delete")
 TAKING_TTL = kinds_where(lambda row: row.takes_ttl)
 _CLIENT_KINDS = kinds_where(lambda row: not row.is_from_primary)
-_NO_COMMANDS = kinds_where(lambda row: not row.command)
+_NO_COMMANDS = kinds_where(lambda row: row.number not in READS_VALUE)
 _GATHERED_WRITES = kinds_where(lambda row: row.arguments and row.may_be_gathered and row.effect != "read")
 _OUTSIDE_TRANSACTIONS = kinds_where(lambda row: not row.may_join_transaction)
 _NO_WRITES, _NO_VALUE = bytes([*READING, CHECK, DECIDE]), bytes([GET, DELETE_PREFIX, *DELETING])
@@ -59,6 +59,8 @@ OVER_QUOTA = 16
 """Only in the log: a quota has refused the operation, or its atomic batch."""
 CONFLICTED = 17
 """Only in the log: a transaction over several groups was aborted, although none of its operations was refused."""
+OUT_OF_BOUNDS, NO_COUNTER = 18, 19
+"""Only in the log: an incr was refused because of its bounds, or because of `if_exists`."""
 
 APPLIED = (CREATED, REPLACED, DELETED, PURGED_ABSENT)
 """Outcomes that change a key or its history, and use a seq."""
@@ -115,6 +117,8 @@ class Batch:
     clients: Sequence[str] = ()
     """Client of each operation; empty if all belong to `client`. With this column, each operation is a write request
     of its own: `numbers` is a list in any order, an identity may occur twice, and there are no `indexes`."""
+    previous: dict[int, bytes] = field(default_factory=dict)
+    """Only in the log: operation -> the value that it has replaced or deleted, if its caller has asked for that."""
     steps: dict[int, Any] | None = field(default=None, init=False, compare=False, repr=False)
     """Cache of decoded transaction steps: see `step_of`."""
 
@@ -151,6 +155,7 @@ class Batch:
 
     @property
     def has_commands(self) -> bool:
+        """Whether a write needs the value of its key: a command, or one that returns the previous value."""
         return bool(self.kinds.translate(None, _NO_COMMANDS))
 
     @property
@@ -217,6 +222,7 @@ class Batch:
             atomic=self.atomic,
             keyspaces=[self.keyspaces[i] for i in positions] if self.keyspaces else (),
             clients=clients,
+            previous=select_sparse(self.previous, positions),
         )
 
     def encode(self) -> bytes:
@@ -245,6 +251,8 @@ class Batch:
             if len(self.ttls_ms) == len(self.keys) and type(body["ttls_ms"]) is list:
                 body["ttls_ms"] = [*map(self.ttls_ms.get, range(len(self.keys)))]
         body["consistency"] = self.consistency
+        if self.previous:
+            body["previous"] = [*self.previous.items()]
         if self.atomic:
             body["atomic"] = True
         return encode_cbor(body)
@@ -370,7 +378,7 @@ def decode_batch(body: bytes) -> Batch:
         fields["ttls_ms"] = dict.fromkeys(range(count), fields.get("ttls_ms"))
     if "clients" in fields and type(ttls_ms := fields.get("ttls_ms")) is list and {*map(type, ttls_ms)} == {int}:
         fields["ttls_ms"] = enumerate(ttls_ms)
-    for name in ("conditions", "ttls_ms"):
+    for name in ("conditions", "ttls_ms", "previous"):
         if name in fields:
             try:
                 fields[name] = dict(fields[name])  # pairs, because maps on the wire have text keys
@@ -405,6 +413,8 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
         raise MalformedRequest("consistency must be one, quorum or all")
     if type(batch.atomic) is not bool:
         raise MalformedRequest("atomic must be true or false")
+    if batch.previous:
+        raise MalformedRequest("only the log has previous values")
     check_outside_transactions(batch)
     names = batch.keyspaces
     if names != () and (type(names) is not list or len(names) != count or {*map(type, names)} != {str}):
@@ -452,6 +462,9 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
         # The result of a command is logged like the value of a put.
         kinds = bytes([w or kind for w, kind in zip(wrote, kinds, strict=True)])
     _check_values(batch, kinds, 2**63)  # the primary has applied its own size limit
+    for i, value in batch.previous.items():
+        is_there = type(i) is int and 0 <= i < count and outcomes[i] in (REPLACED, DELETED)
+        _require(is_there and type(value) is bytes, "previous values do not match outcomes")
     if batch.client or batch.numbers or batch.clients:
         _check_identity(batch, count)
     if batch.conditions or batch.ttls_ms or batch.traces or CHECK in batch.kinds or REFRESH in batch.kinds:
@@ -489,6 +502,7 @@ def check_values(values: Sequence[bytes], value_bytes_max: int) -> None:
 
 def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
     """Check that every put has a value. Commands and transaction steps may have one."""
+    kinds = kinds.translate(PLAIN_KINDS)
     count, puts = len(kinds), kinds.count(PUT)
     if not batch.values:
         if puts:
@@ -735,9 +749,10 @@ ENVELOPE_BYTES = 512
 RESULT_BYTES = 320
 """Longest result of a write, or failure of one operation, in either codec."""
 RESULT_VALUE_BYTES = 128
-"""Share of RESULT_BYTES for the value that a command returns."""
+"""Share of RESULT_BYTES for the value that a write returns."""
 OPERATION_BYTES = 80
-"""Largest overhead of an operation in a batch: kind, number, index, condition, TTL, and the key's prefix and hash."""
+"""Largest overhead of an operation in a batch: kind, number, index, condition, TTL, the key's prefix and hash, and
+the index of a previous value."""
 CLIENT_BYTES = 4 * knobs.CLIENT_CHARS_MAX + 3
 """Largest size of a name in the column `clients`, on top of OPERATION_BYTES. The envelope has space for one."""
 TRACE_BYTES = 72

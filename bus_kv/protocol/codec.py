@@ -28,7 +28,7 @@ from msgspec import Meta, Raw
 
 from bus_kv.errors import MalformedRequest
 
-BYTE_FIELDS = frozenset({"key", "value", "start", "end", "prefix"})
+BYTE_FIELDS = frozenset({"key", "value", "start", "end", "prefix", "previous"})
 """Names whose values are bytes."""
 _BASE64_FIELDS = {f"{name}_b64": name for name in BYTE_FIELDS}
 
@@ -132,15 +132,15 @@ def encode_body(codec: Codec, value: Mapping[str, object]) -> bytes:
 
 
 def _with_json_values(item: Any) -> Any:
-    """Return a reply with `value_json` in place of each `value` that is JSON."""
+    """Return a reply with `value_json` in place of each `value` that is JSON, and likewise for `previous`."""
     if isinstance(item, list):
         return [*map(_with_json_values, item)]
     if not isinstance(item, dict):
         return item
     fields = {}
     for name, field in item.items():
-        if name == "value" and isinstance(field, bytes) and (raw := _as_json(field)) is not None:
-            fields["value_json"] = raw
+        if name in ("value", "previous") and isinstance(field, bytes) and (raw := _as_json(field)) is not None:
+            fields[f"{name}_json"] = raw
         else:
             fields[name] = _with_json_values(field) if isinstance(field, list) else field
     return fields

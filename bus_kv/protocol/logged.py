@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, NamedTuple
+
+import cbor2
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import (
@@ -20,7 +22,7 @@ from bus_kv.protocol.batch import (
     expiries_ms,
     expiry_ms,
 )
-from bus_kv.protocol.codec import Difference, TraceContext, shaped
+from bus_kv.protocol.codec import Difference, TraceContext, encode_cbor, shaped
 from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
 from bus_kv.protocol.operations import RETURNS_VALUE
 from bus_kv.protocol.transactions import check_steps
@@ -58,17 +60,33 @@ class LoggedBatch:
     """Whether its records keep `time_ms`. It is logged so that all replicas agree, whatever maps they have."""
 
 
-def returned_values(logged: LoggedBatch) -> dict[int, bytes]:
-    """Return the values that commands have returned, by operation index. A repeat returns them again."""
+class Returned(NamedTuple):
+    """The value in the reply to a write. A repeat returns it again (R6)."""
+
+    value: bytes
+    expires_at: int | None = None
+    is_previous: bool = False
+
+
+def returned_values(logged: LoggedBatch) -> dict[int, Returned]:
+    """Return what the writes of a batch have returned, by operation index."""
     batch = logged.batch
-    if not batch.has_commands:
-        return {}
-    operations = enumerate(zip(batch.kinds, logged.outcomes, batch.values, strict=False))
-    return {
-        i: value
-        for i, (kind, outcome, value) in operations
-        if value is not None and kind in RETURNS_VALUE and outcome in APPLIED
-    }
+    returned = {i: Returned(value, is_previous=True) for i, value in batch.previous.items()} if batch.previous else {}
+    if batch.has_commands:
+        for i, (kind, outcome, value) in enumerate(zip(batch.kinds, logged.outcomes, batch.values, strict=False)):
+            if value is not None and kind in RETURNS_VALUE and outcome in APPLIED:
+                ttl_ms = batch.ttls_ms.get(i)
+                returned[i] = Returned(value, ttl_ms and expiry_ms(ttl_ms, logged.time_ms))
+    return returned
+
+
+def encode_returned(returned: Mapping[int, Returned], has_times: bool) -> bytes:
+    """Return the form on disk. Format 2, which has no times, has a place only for the value."""
+    return encode_cbor({i: [*each] if has_times else each.value for i, each in returned.items()})
+
+
+def decode_returned(encoded: bytes) -> dict[int, Returned]:
+    return {i: Returned(each) if type(each) is bytes else Returned(*each) for i, each in cbor2.loads(encoded).items()}
 
 
 def logged_refreshes(batches: Iterable[LoggedBatch]) -> dict[bytes, int]:

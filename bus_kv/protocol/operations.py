@@ -2,6 +2,10 @@
 
 A *command*, such as incr, computes the next content of a key from its current content. The primary executes it once and
 logs the result. Followers, the disk and a replay treat it as a put. So a new command needs only this file.
+
+A *variant* is a verb with options that change how it is executed, such as a put with `previous`. It has a row and a
+number of its own, so the batch needs no column for options, and an older format refuses it. The log of applied
+operations has only the plain kind.
 """
 
 from __future__ import annotations
@@ -9,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -23,6 +27,8 @@ from bus_kv.protocol.format import require_format
 _TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
 NumberField = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 VersionField = tuple[NumberField, NumberField]
+_Integer = int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")]
+"""May be text, because CBOR without tags and many languages have no integers above 64 bits."""
 
 
 class KeyArguments(Struct, forbid_unknown_fields=True):
@@ -37,6 +43,11 @@ class PutArguments(WriteArguments):
     value: bytes
     ttl_ms: _TtlMs = 0
     if_absent: bool = False
+    previous: bool = False
+
+
+class DeleteArguments(WriteArguments):
+    previous: bool = False
 
 
 class TouchArguments(WriteArguments):
@@ -49,9 +60,11 @@ class RefreshArguments(WriteArguments):
 
 
 class IncrArguments(WriteArguments):
-    by: int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")] = 1
-    """May be text, because CBOR without tags and many languages have no integers above 64 bits."""
+    by: _Integer = 1
     ttl_ms: _TtlMs = 0
+    minimum: _Integer | None = None
+    maximum: _Integer | None = None
+    if_exists: bool = False
 
 
 # ---- commands ----
@@ -74,8 +87,6 @@ class Command(NamedTuple):
     PreconditionFailed."""
     result_bytes_max: Callable[[int, int], int]
     """Maps the lengths of the current value and of the operand to an upper bound of the next value's length."""
-    returns_value: bool = False
-    """Whether the reply carries the new value. A retry receives the same value."""
 
 
 def _touch(current: Content | None, arguments: Content) -> Content | None:
@@ -92,6 +103,20 @@ def _incr(current: Content | None, arguments: Content) -> Content:
     return Content(str(total).encode(), current.ttl_ms)
 
 
+def _bounded_incr(current: Content | None, arguments: Content) -> Content:
+    """The operand is "<by>,<minimum>,<maximum>,<if_exists>". An option that was not given is empty."""
+    by, minimum, maximum, if_exists, *_ = *arguments.value.split(b",", 3), b"", b"", b""
+    if if_exists and current is None:
+        raise PreconditionFailed("the key is absent; put it, or leave out if_exists", reason="absent")
+    result = _incr(current, Content(by, arguments.ttl_ms))
+    total = Decimal(result.value.decode())
+    if minimum and total < _number(minimum, "the minimum"):
+        raise PreconditionFailed("the sum would be below the minimum; nothing was written", reason="bounds")
+    if maximum and total > _number(maximum, "the maximum"):
+        raise PreconditionFailed("the sum would be above the maximum; nothing was written", reason="bounds")
+    return result
+
+
 def _number(digits: bytes, what: str) -> Decimal:
     # A counter may fill a whole value. Decimal parses it in linear time; int is quadratic and has a digit limit.
     if not _INTEGER.fullmatch(digits):
@@ -100,7 +125,8 @@ def _number(digits: bytes, what: str) -> Decimal:
 
 
 _TOUCH = Command(_touch, lambda current, _: current)
-_INCR = Command(_incr, lambda current, by: max(current, by) + 1, returns_value=True)
+_INCR = Command(_incr, lambda current, by: max(current, by) + 1)
+_BOUNDED_INCR = _INCR._replace(execute=_bounded_incr)
 
 # ---- the table ----
 
@@ -121,6 +147,10 @@ class OperationKind(NamedTuple):
     takes_ttl: bool = False
     """Whether it may have a TTL. If the caller gives none, it gets the default TTL of its keyspace."""
     command: Command | None = None
+    returns: Literal["", "value", "previous"] = ""
+    """What the reply carries: the new value with its expiry time, or the value before. A retry receives the same."""
+    options: tuple[str, ...] = ()
+    """For a variant: the arguments of which any selects it. Those of a command follow its operand, after commas."""
     may_be_gathered: bool = True
     """Whether a gateway may put the requests of several callers for this verb into one batch."""
     may_join_transaction: bool = True
@@ -128,16 +158,23 @@ class OperationKind(NamedTuple):
     """Whether only a primary creates it. No client may send it."""
 
 
+_PUT = OperationKind(1, "put", "put", 1, PutArguments, operand="value", takes_ttl=True)
+_DELETE = OperationKind(2, "delete", "delete", 1, DeleteArguments)
+_ADD = OperationKind(6, "incr", "put", 1, IncrArguments, operand="by", takes_ttl=True, command=_INCR, returns="value")
+
 OPERATIONS = (
     OperationKind(0, "get", "read", 1, KeyArguments),
-    OperationKind(1, "put", "put", 1, PutArguments, operand="value", takes_ttl=True),
-    OperationKind(2, "delete", "delete", 1, WriteArguments),
+    _PUT,
+    _PUT._replace(number=14, first_format=3, options=("previous",), returns="previous"),
+    _DELETE,
+    _DELETE._replace(number=15, first_format=3, options=("previous",), returns="previous"),
     # Also removes the history, even of an absent key. A transaction's participants would act after the reply (E1).
     OperationKind(13, "purge", "delete", 2, WriteArguments, may_join_transaction=False),
     OperationKind(5, "touch", "put", 1, TouchArguments, takes_ttl=True, command=_TOUCH),
     # Extends the TTL of the version in its condition. It makes no version, so it takes no seq and has no history.
     OperationKind(12, "refresh", "refresh", 2, RefreshArguments, takes_ttl=True, may_join_transaction=False),
-    OperationKind(6, "incr", "put", 1, IncrArguments, operand="by", takes_ttl=True, command=_INCR),
+    _ADD,
+    _ADD._replace(number=16, first_format=3, options=("minimum", "maximum", "if_exists"), command=_BOUNDED_INCR),
     OperationKind(3, "expire", "delete", 1, is_from_primary=True),
     # Encloses the deletes of one delete_prefix.
     OperationKind(4, "erase", "none", 1, is_from_primary=True),
@@ -153,11 +190,13 @@ OPERATIONS = (
     # reads agree, the key did not change between them.
     OperationKind(11, "get_version", "read", 1),
 )
-KINDS = {row.name: row.number for row in OPERATIONS}
+KINDS = {row.name: row.number for row in OPERATIONS if not row.options}
 KIND_NAMES = {row.number: row.name for row in OPERATIONS}
-KEY_VERBS = {row.name: row for row in OPERATIONS if row.arguments}
+KEY_VERBS = {row.name: row for row in OPERATIONS if row.arguments and not row.options}
+VARIANTS = {row.name: row for row in OPERATIONS if row.options}
+PLAIN_KINDS = bytes([KINDS[KIND_NAMES[kind]] if kind in KIND_NAMES else kind for kind in range(256)])
+"""Translation table: the kind of a variant -> that of its verb."""
 COMMANDS = {row.number: row.command for row in OPERATIONS if row.command}
-RETURNS_VALUE = frozenset(kind for kind, command in COMMANDS.items() if command.returns_value)
 
 
 def kinds_where(condition: Callable[[OperationKind], object]) -> bytes:
@@ -165,8 +204,28 @@ def kinds_where(condition: Callable[[OperationKind], object]) -> bytes:
     return bytes([row.number for row in OPERATIONS if condition(row)])
 
 
+RETURNS_VALUE = kinds_where(lambda row: row.returns == "value")
+RETURNS_PREVIOUS = kinds_where(lambda row: row.returns == "previous")
+READS_VALUE = kinds_where(lambda row: row.command or row.returns)
+"""The writes that need the current value of their key. The primary logs their results instead of the client's bytes."""
+
+
+def kind_and_operand(row: OperationKind, arguments: Any) -> tuple[int, bytes | None]:
+    """Return the entries of `Batch.kinds` and `Batch.values` for the arguments of a verb."""
+    operands = [getattr(arguments, row.operand)] if row.operand else []
+    if variant := VARIANTS.get(row.name):
+        options = [getattr(arguments, name) for name in variant.options]
+        if any(option is not None and option is not False for option in options):
+            row = variant
+            operands += ["" if option is None or option is False else option for option in options]
+    if row.operand not in ("", "value"):
+        return row.number, ",".join(map(str, operands)).encode()
+    return row.number, operands[0] if row.operand else None
+
+
 def require_kinds(format: int, kinds: bytes) -> None:
     """Raise PreconditionFailed if a cluster of this format lacks one of these kinds of operation."""
     for row in OPERATIONS:
         if row.first_format > format and row.number in kinds:
-            require_format(format, row.first_format, row.name)
+            options = f" with {' or '.join(row.options)}" if row.options else ""
+            require_format(format, row.first_format, row.name + options)

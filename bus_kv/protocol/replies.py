@@ -14,6 +14,7 @@ from msgspec import Meta
 from bus_kv.errors import BusKVError, ErrorBody
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import Count
+from bus_kv.protocol.operations import RETURNS_PREVIOUS
 
 VersionList: TypeAlias = Annotated[list[Count], Meta(min_length=2, max_length=2)]
 """[epoch, seq]"""
@@ -35,6 +36,8 @@ class OperationResult(TypedDict, total=False):
     found: bool
     """Whether the key existed before the operation."""
     value: bytes | None
+    previous: bytes
+    """The value that a put or delete has replaced, if it has asked for it."""
     version: VersionList | None
     time: int
     """Only for a get: the time of the write, unless the record is from before format 3."""
@@ -48,7 +51,9 @@ class OperationResult(TypedDict, total=False):
     """Only for a cancel: "cancelled", or "done" beside the result of the write."""
     deleted: int
     more: bool
-    """Only for a delete_prefix, like `deleted`: whether it must be sent again under a new id."""
+    """Only for a delete_prefix or clear, like `deleted`: whether it must be sent again under a new id."""
+    cursor: str
+    """With `more`: where the next request may begin."""
 
 
 @final
@@ -203,7 +208,11 @@ def result_of(batch: b.Batch, reply: b.BatchReply, i: int, shard: str, node: str
         return {"found": outcome == b.FOUND, "version": version and [*version], "shard": shard}
     result: OperationResult
     if batch.kinds[i] != b.GET:
-        result = {} if value is None else {"value": value}
+        result = (
+            {} if value is None else {"previous": value} if batch.kinds[i] in RETURNS_PREVIOUS else {"value": value}
+        )
+        if i in reply.expires_at:
+            result["expires_at"] = reply.expires_at[i]
         # A write of a transaction over several groups may have no version yet.
         if version is not None or outcome not in b.APPLIED:
             result["version"] = version and [*version]

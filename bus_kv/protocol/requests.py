@@ -91,6 +91,7 @@ class DeletePrefixRequest(RangeRequest):
     """None until the gateway has assigned one."""
     limit: int = knobs.DELETE_PREFIX_KEYS_MAX
     keys: KeyRange | None = None
+    cursor: tuple[str, bytes] | None = None
 
     def scan(self, start: bytes, end: bytes | None) -> ScanRequest:
         """Return the scan that finds the keys to delete in this part of the range."""
@@ -230,6 +231,11 @@ class Body(TypedDict, total=False):
     key: bytes
     value: bytes | None
     by: str | None
+    minimum: str | None
+    maximum: str | None
+    if_exists: bool | None
+    previous: bool | None
+    confirm: str
     ttl_ms: int | None
     if_absent: bool | None
     if_version: b.Version | None
@@ -310,7 +316,7 @@ def locate(request: RangeRequest, policy: str) -> None:
         if request.start or request.end is not None:
             request.keys = request.start, request.end
         request.start, request.end = b"", None
-    if not isinstance(request, ScanRequest | RefreshedRequest) or request.cursor is None:
+    if not isinstance(request, ScanRequest | RefreshedRequest | DeletePrefixRequest) or request.cursor is None:
         return
     (kind, position), request.cursor = request.cursor, None
     if kind == _AT_KEY:

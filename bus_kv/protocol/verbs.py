@@ -10,7 +10,6 @@ import re
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError, convert
-from msgspec.structs import asdict
 
 from bus_kv import knobs
 from bus_kv.errors import KeyspaceUnknown, KeyTooLarge, MalformedRequest, ShardUnknown, UnknownVerb
@@ -18,7 +17,14 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.codec import Codec, decode_body
-from bus_kv.protocol.operations import KEY_VERBS, KeyArguments, NumberField, OperationKind, VersionField
+from bus_kv.protocol.operations import (
+    KEY_VERBS,
+    KeyArguments,
+    NumberField,
+    OperationKind,
+    VersionField,
+    kind_and_operand,
+)
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.sql import parse_parameters
 from bus_kv.protocol.watch import ChangesRequest
@@ -67,24 +73,48 @@ class BatchFields(Fields):
     atomic: bool = False
 
     def request(self, head: Head) -> r.Request:
-        if any(type(op) is dict and op.get("op") == "delete_prefix" for op in self.ops):
-            if len(self.ops) > 1:
-                raise MalformedRequest("delete_prefix must be the only operation of its batch")
-            return _read(_without(self.ops[0], "op"), DeletePrefixFields, "delete_prefix").request(head)
+        names = [op.get("op") for op in self.ops if type(op) is dict]
+        for name, shape in (("delete_prefix", DeletePrefixFields), ("clear", ClearFields)):
+            if name in names:
+                if len(self.ops) > 1:
+                    raise MalformedRequest(f"{name} must be the only operation of its batch")
+                return _read(_without(self.ops[0], "op"), shape, name).request(head)
         batch = parse_operations(self.ops)
         batch.atomic = self.atomic
         return head.with_batch(batch)
 
 
-class DeletePrefixFields(Fields):
+class DeletionFields(Fields, kw_only=True):
+    cursor: (
+        Annotated[str, Meta(pattern=r"^f[0-9a-f]*\Z", max_length=2 * (knobs.KEY_BYTES_MAX + HASH_BYTES) + 1)] | None
+    ) = None
+
+    def deletion(self, head: Head, prefix: bytes) -> r.Request:
+        cursor = None if self.cursor is None else r.parse_cursor(self.cursor, reverse=False)
+        bounds = prefix, r.prefix_end(prefix)
+        return r.DeletePrefixRequest(
+            head.keyspace, head.consistency, *bounds, request_id=head.request_id, cursor=cursor
+        )
+
+
+class DeletePrefixFields(DeletionFields):
     prefix: bytes
 
     def request(self, head: Head) -> r.Request:
         if not self.prefix:
-            raise MalformedRequest("delete_prefix needs a prefix")
+            raise MalformedRequest("delete_prefix needs a prefix; to delete all keys of a keyspace, use clear")
         b.check_keys([self.prefix])
-        end = r.prefix_end(self.prefix)
-        return r.DeletePrefixRequest(head.keyspace, head.consistency, self.prefix, end, request_id=head.request_id)
+        return self.deletion(head, self.prefix)
+
+
+class ClearFields(DeletionFields):
+    confirm: str
+    """The name of the keyspace again, so that a request that forgets its keyspace does not clear the default one."""
+
+    def request(self, head: Head) -> r.Request:
+        if self.confirm != head.keyspace:
+            raise MalformedRequest(f"this would clear keyspace {head.keyspace}, but confirm is {self.confirm!r}")
+        return self.deletion(head, b"")
 
 
 class TxnFields(Fields):
@@ -360,19 +390,19 @@ def parse_operations(operations: object) -> Batch:
 def _add_operation(batch: Batch, row: OperationKind, fields: dict[str, object], what: str) -> None:
     """Parse the arguments of an operation, and append it to the batch. `what` names it in errors."""
     assert row.arguments, "only a verb has a body"
-    i, arguments = len(batch.keys), asdict(_read(fields, row.arguments, what))
+    i, arguments = len(batch.keys), _read(fields, row.arguments, what)
     if "if_version" in fields:
-        batch.conditions[i] = arguments["if_version"]
-    if arguments.get("if_absent"):
+        batch.conditions[i] = getattr(arguments, "if_version", None)
+    if getattr(arguments, "if_absent", False):
         if i in batch.conditions:
             raise MalformedRequest(f"{what} has both if_absent and if_version; keep one")
         batch.conditions[i] = None
-    if ttl_ms := arguments.get("ttl_ms"):
+    if ttl_ms := getattr(arguments, "ttl_ms", 0):
         batch.ttls_ms[i] = ttl_ms
-    operand = arguments.get(row.operand)
-    batch.kinds += row.number.to_bytes()
-    batch.keys.append(arguments["key"])
-    batch.values.append(operand if row.operand in ("", "value") else str(operand).encode())
+    kind, operand = kind_and_operand(row, arguments)
+    batch.kinds += kind.to_bytes()
+    batch.keys.append(arguments.key)
+    batch.values.append(operand)
 
 
 _EXPECTED = {
@@ -391,7 +421,9 @@ _EXPECTED = {
     "index": f"the index of an operation in its batch, below {knobs.OPS_MAX}",
     "piece": f"[number, count], with 1 <= number <= count <= {knobs.TXN_PIECES_MAX}",
     "format": "rows or arrow",
-    "by": "a decimal integer",
+    **dict.fromkeys(["by", "minimum", "maximum"], "a decimal integer"),
+    **dict.fromkeys(["previous", "if_exists"], "true or false"),
+    "confirm": "the name of the keyspace",
     "cursor": "the cursor of the previous page",
     "slice": "the slice of the previous reply",
 }
@@ -414,7 +446,7 @@ def _read(fields: object, shape: type[Shape], what: str) -> Shape:
     if unknown and shape.__struct_config__.forbid_unknown_fields:
         raise MalformedRequest(f"{what} has no field {unknown[0]!r}")
     if missing := re.search(r"missing required field `(\w+)`", problem):
-        article = "" if missing[1] in ("ops", "ttl_ms", "if_version") else "a "
+        article = "" if missing[1] in ("ops", "ttl_ms", "if_version", "confirm") else "a "
         raise MalformedRequest(f"{what} needs {article}{missing[1]}")
     name = re.split(r"\W", path)[0]
     advice = f"must be {_EXPECTED[name]}" if name in _EXPECTED else f"is invalid: {problem}"

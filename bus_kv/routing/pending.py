@@ -209,7 +209,7 @@ class Columns(Struct, Generic[H]):
 
     def batch(self, consistency: str) -> Batch:
         kinds = bytes(self.kinds) or bytes([b.GET]) * len(self.keys)
-        has_values = b.PUT in kinds or any(self.values)
+        has_values = self.values.count(None) < len(self.values)
         return Batch(
             kinds,
             self.keys,

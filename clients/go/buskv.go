@@ -77,6 +77,8 @@ type Error struct {
 	Revision      Revision // after CONSISTENCY_NOT_MET and SUM_TOO_LARGE: that of the write
 	Cursor        string   // after CURSOR_TOO_OLD: ResumeFrom(Cursor) skips the gap
 	Since         int64    // after CURSOR_TOO_OLD: all changes from this time on exist (ms since 1970)
+	Reason        string   // after PRECONDITION_FAILED of an incr: "bounds" or "absent"
+	ExpiresAt     int64    // with the reason "bounds": when the counter expires (ms since 1970), or 0
 	cause         error
 }
 
@@ -88,8 +90,11 @@ var withoutResend = strings.NewReplacer(resend+" to find out", "", resend, "")
 func (e *Error) Error() string { return e.Code + ": " + withoutResend.Replace(e.Message) }
 func (e *Error) Unwrap() error { return e.cause }
 
-// Is makes a failed condition match the errors of NATS KV.
+// Is makes a failed condition match the errors of NATS KV. A failed IfExists matches ErrKeyNotFound.
 func (e *Error) Is(target error) bool {
+	if e.Reason != "" {
+		return e.Reason == "absent" && target == jetstream.ErrKeyNotFound
+	}
 	return e.Code == "PRECONDITION_FAILED" &&
 		(target == jetstream.ErrKeyExists || target == jetstream.ErrKeyRevisionMismatch)
 }
@@ -101,10 +106,12 @@ type Revision [2]uint64
 // Operation and Created are as in NATS KV, but a value from before the upgrade from 0.3.0 has no time.
 // ExpiresAt is in milliseconds since 1970, or 0 without a TTL. Cursor resumes a watch: see
 // ResumeFrom. Found says whether the key of an operation existed before it, and Err is its failure.
+// Previous is the value that a put or delete with WithPrevious has found, or else nil.
 type Entry struct{ r *reply }
 
 func (e *Entry) Key() string                     { return string(e.r.Key) }
 func (e *Entry) Value() []byte                   { return e.r.Value }
+func (e *Entry) Previous() []byte                { return e.r.Previous }
 func (e *Entry) Revision() Revision              { return e.r.Version }
 func (e *Entry) Operation() jetstream.KeyValueOp { return operations[e.r.Op] }
 func (e *Entry) ExpiresAt() int64                { return e.r.Expires_at }
@@ -141,6 +148,15 @@ func KeyTTL(ttl time.Duration) Option { return Option{"ttl_ms": ttl.Milliseconds
 // LastRevision makes a write fail unless the key is at this revision.
 func LastRevision(revision Revision) Option { return versionField("if_version", revision) }
 
+// Minimum, Maximum and IfExists make Incr fail with PRECONDITION_FAILED, and write nothing, if the
+// sum would be outside the bounds or the key is absent.
+func Minimum(sum int64) Option { return Option{"minimum": sum} }
+func Maximum(sum int64) Option { return Option{"maximum": sum} }
+func IfExists() Option         { return Option{"if_exists": true} }
+
+// WithPrevious makes a put or delete return the value that it has found: see Execute.
+func WithPrevious() Option { return Option{"previous": true} }
+
 // InKeyspace applies an operation of Txn to another keyspace. The user needs the rights of all keyspaces.
 func InKeyspace(name string) Option { return Option{"keyspace": name} }
 
@@ -156,7 +172,7 @@ func UpdatesOnly() Option             { return Option{"values": false} }
 func MetaOnly() Option                { return Option{"keys_only": true} }
 func ResumeFrom(cursor string) Option { return Option{"cursor": cursor} }
 
-// Op is an operation for Batch or Txn.
+// Op is an operation for Execute, Batch or Txn.
 type Op struct {
 	Verb, Key string // the verb is "get", "put", "delete", "purge", "incr", "touch" or "refresh"
 	Value     []byte // of a put
@@ -227,6 +243,43 @@ func (kv *KeyValue) Refresh(ctx context.Context, key string, rev Revision, ttl t
 
 func refreshOp(key string, rev Revision, ttl time.Duration) Op {
 	return Op{"refresh", key, nil, merge(LastRevision(rev), KeyTTL(ttl))}
+}
+
+// Execute runs one operation and returns its whole result, such as the Previous of a put or delete,
+// or the Value and ExpiresAt of an incr.
+func (kv *KeyValue) Execute(ctx context.Context, op Op) (*Entry, error) {
+	r := kv.do(ctx, op)
+	if r.Code != "" {
+		return nil, r.err()
+	}
+	return &Entry{r}, nil
+}
+
+// Clear deletes all keys, including those of locks, and returns their number. It is not atomic.
+// confirm must be the name of the keyspace. Each key gets a Delete, so J6 keeps its order.
+func (kv *KeyValue) Clear(ctx context.Context, confirm string) (int64, error) {
+	if confirm != kv.config.Keyspace {
+		message := fmt.Sprintf("this would clear keyspace %s, but confirm is %q", kv.config.Keyspace, confirm)
+		return 0, fail("MALFORMED_REQUEST", message, false).err()
+	}
+	var deleted int64
+	for body := (Option{"limit": 1000, "keys_only": true, "consistency": "quorum"}); body["cursor"] != ""; {
+		page := kv.call(ctx, "scan", body)[0]
+		results, failure := make(chan *reply, len(page.Items)), page.err()
+		for _, item := range page.Items {
+			go func() { results <- kv.do(ctx, Op{Verb: "delete", Key: string(item.Key)}) }()
+		}
+		for range page.Items {
+			r := <-results
+			if failure = cmp.Or(failure, r.err()); r.Found {
+				deleted++
+			}
+		}
+		if body["cursor"] = page.Cursor; failure != nil {
+			return deleted, failure
+		}
+	}
+	return deleted, nil
 }
 
 // Keys returns the keys in order. Unlike in NATS KV, an empty result is not an error.
@@ -402,7 +455,8 @@ type reply struct {
 	Info
 	shardMap
 	Code, Message, Met, Cursor, From, Slice string
-	Key, Value, Data                        []byte
+	Reason                                  string
+	Key, Value, Previous, Data              []byte
 	Version                                 Revision
 	Expires_at, Time, Written_at            int64
 	Since, Lag_ms                           int64
@@ -711,7 +765,7 @@ func (r *reply) err() error {
 	if r.Code == "" {
 		return nil
 	}
-	return &Error{r.Code, r.Message, r.Retry, r.RequestID, r.Met, r.Version, r.Cursor, r.Since, r.cause}
+	return &Error{r.Code, r.Message, r.Retry, r.RequestID, r.Met, r.Version, r.Cursor, r.Since, r.Reason, r.Expires_at, r.cause}
 }
 
 func field(name, bytes string) Option { return Option{name: []byte(bytes)} }

@@ -18,6 +18,12 @@ export type Revision = string;
 export type CallOptions = { timeout?: number; signal?: AbortSignal };
 /** `ttl` is in ms. With `previousSeq` the key must be at that revision, or absent if it is null. */
 export type WriteOptions = { ttl?: number; previousSeq?: Revision | null };
+/** An incr fails with PRECONDITION_FAILED unless these hold. Its `info.reason` is "bounds" or "absent". */
+export type IncrOptions = {
+  minimum?: number | bigint;
+  maximum?: number | bigint;
+  ifExists?: boolean;
+};
 /** The defaults: root "bkv", the keyspace's consistency level, 10,000 ms, and batching. */
 export type KvOptions = {
   /** History, the oplog and the console show it with the writes of this client. */
@@ -28,14 +34,15 @@ export type KvOptions = {
   batching?: boolean;
 };
 export type Op = WriteOptions & { key: Payload } & (
-    | { op: "get" | "delete" | "purge" | "touch" | "refresh" }
-    | { op: "put"; value: Payload }
-    | { op: "incr"; by?: number | bigint }
+    | { op: "get" | "purge" | "touch" | "refresh" }
+    | { op: "put"; value: Payload; previous?: boolean }
+    | { op: "delete"; previous?: boolean }
+    | ({ op: "incr"; by?: number | bigint } & IncrOptions)
   );
 type InKeyspace = { keyspace?: string };
 export type Read = InKeyspace & { key: Payload; revision: Revision | null };
-/** The result of an operation in a batch or transaction. A write has `found` if the key existed. */
-export type Result = Partial<KvEntry> & { found: boolean; error?: KvError };
+/** The result of an operation. A write has `found` if the key existed, and then any `previous` value. */
+export type Result = Partial<KvEntry> & { found: boolean; previous?: Uint8Array; error?: KvError };
 /** The range includes `start` and excludes `end`. */
 export type ScanOptions = { prefix?: Payload; start?: Payload; end?: Payload; reverse?: boolean };
 /** `key` is one key, or a prefix followed by ">". `resumeFrom` is the `cursor` of an entry. */
@@ -48,6 +55,7 @@ export type WatchOptions = {
   details?: boolean;
 };
 
+type CountOptions = WriteOptions & IncrOptions & CallOptions;
 type Fields = Record<string, any>;
 type Waiter = { deadline: number; isDone?: boolean; finish(result: Fields): void };
 type Message = {
@@ -195,9 +203,9 @@ export class KV {
    * Adds to a decimal integer and returns the sum. It is a bigint if `by` is one, or if a number
    * cannot hold it exactly. `ttl` applies only to a new counter.
    */
-  incr(key: Payload, by?: number, opts?: WriteOptions & CallOptions): Promise<number | bigint>;
-  incr(key: Payload, by: bigint, opts?: WriteOptions & CallOptions): Promise<bigint>;
-  async incr(key: Payload, by: number | bigint = 1, opts?: WriteOptions & CallOptions) {
+  incr(key: Payload, by?: number, opts?: CountOptions): Promise<number | bigint>;
+  incr(key: Payload, by: bigint, opts?: CountOptions): Promise<bigint>;
+  async incr(key: Payload, by: number | bigint = 1, opts?: CountOptions) {
     const { value, version } = await this.#do({ ...opts, op: "incr", key, by }, opts);
     const message = "the increment is applied, but its sum did not fit into the reply; get the key";
     if (!value) throw new KvError({ code: "SUM_TOO_LARGE", message, version });
@@ -216,6 +224,37 @@ export class KV {
    */
   async refresh(key: Payload, at: Revision, opts: { ttl: number } & CallOptions) {
     return revisionOf(await this.#do({ ...opts, op: "refresh", key, previousSeq: at }, opts))!;
+  }
+
+  /**
+   * Executes one operation and returns its whole result, such as the `previous` of a put or delete
+   * with `previous: true`, or the `value` and `expiresAt` of an incr.
+   */
+  async execute(op: Op, opts?: CallOptions): Promise<Result> {
+    return resultOf(await this.#do(op, opts));
+  }
+
+  /**
+   * Deletes all keys, including those of locks, and returns their number. It is not atomic.
+   * `confirm` must be the name of the keyspace. Each key gets a `delete`, so J6 keeps its order.
+   */
+  async clear(confirm: string, opts?: CallOptions): Promise<number> {
+    if (confirm !== this.keyspace) {
+      const message = `this would clear keyspace ${this.keyspace}, but confirm is "${confirm}"`;
+      throw new KvError({ code: "MALFORMED_REQUEST", message });
+    }
+    let deleted = 0;
+    for (let cursor; cursor !== null;) {
+      const body = { cursor, limit: 1000, keys_only: true, consistency: "quorum" };
+      const page = checked(await this.#call("scan", body, [], opts));
+      const deletes = page.items.map(({ key }: Fields) => this.delete(key, opts));
+      for (const result of await Promise.allSettled<boolean>(deletes)) {
+        if (result.status === "rejected") throw result.reason;
+        deleted += Number(result.value);
+      }
+      cursor = page.cursor;
+    }
+    return deleted;
   }
 
   /**
@@ -602,12 +641,21 @@ function textOf(key: Buffer): string {
 
 const bufferOf = (bytes: Uint8Array) => Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
 
+/** `String` alone rounds the digits of a large number. */
+const digitsOf = (n?: number | bigint) =>
+  n == null ? undefined : String(Number.isInteger(n) ? BigInt(n) : n);
+
 function encode(op: Op & InKeyspace): Fields {
   const fields: Fields = { op: op.op, key: bytesOf(op.key) };
   if (op.keyspace) fields.keyspace = op.keyspace;
   if (op.op === "put") fields.value = bytesOf(op.value);
-  // `String` rounds the digits of a large number.
-  if (op.op === "incr") fields.by = String(Number.isInteger(op.by) ? BigInt(op.by!) : (op.by ?? 1));
+  if (op.op === "incr") {
+    [fields.by, fields.minimum, fields.maximum] = [op.by ?? 1, op.minimum, op.maximum].map(
+      digitsOf,
+    );
+    if (op.ifExists) fields.if_exists = true;
+  }
+  if ("previous" in op && op.previous) fields.previous = true;
   if (op.ttl != null) fields.ttl_ms = op.ttl;
   if (op.op === "touch") fields.ttl_ms ??= null;
   if (op.previousSeq !== undefined) fields.if_version = versionOf(op.previousSeq);
@@ -646,6 +694,8 @@ function resultOf(fields: Fields): Result {
   if (fields.code) return { found: false, error: new KvError(fields) };
   const entry = entryOf(fields);
   // Only a get has a key, and only a get or an incr has a value.
-  const own = fields.key ? entry : { revision: entry.revision, info: entry.info };
-  return { ...own, found: fields.found, value: fields.value ? entry.value : undefined };
+  const { revision, expiresAt, info } = entry;
+  const own = fields.key ? entry : { revision, expiresAt, info };
+  const [value, previous] = [fields.value, fields.previous].map((data) => data && bufferOf(data));
+  return { ...own, found: fields.found, value, previous };
 }

@@ -17,7 +17,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import Codec
-from bus_kv.protocol.operations import KEY_VERBS
+from bus_kv.protocol.operations import KEY_VERBS, RETURNS_PREVIOUS, VARIANTS, kind_and_operand
 from bus_kv.protocol.replies import Respond
 from bus_kv.protocol.verbs import decode_request
 from bus_kv.routing.pending import Columns
@@ -56,6 +56,7 @@ _UNDECODABLE = (MsgspecError, UnicodeError, RecursionError)
 _key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
     attrgetter, ("key", "value", "keyspace", "consistency", "request_id", "if_version", "if_absent", "ttl_ms")
 )
+_wants_previous = attrgetter("previous")
 
 
 def decode_calls(
@@ -75,8 +76,12 @@ def decode_calls(
         values: Any = [*map(str.encode, map(_value, calls))] if row.operand == "value" else []
     except _UNDECODABLE:
         calls, keys, values, codecs = _decode_json_values(verb, bodies) or _decode_binary(verb, bodies)
-    if row.operand and row.operand != "value":
-        values = [str(operand).encode() for operand in map(attrgetter(row.operand), calls)]
+    kinds = bytearray([row.number]) * count
+    if row.operand not in ("", "value"):
+        numbers, operands = zip(*map(kind_and_operand, repeat(row), calls), strict=True)
+        kinds, values = bytearray(numbers), [*operands]
+    elif verb in VARIANTS and any(map(_wants_previous, calls)):
+        kinds = bytearray([VARIANTS[verb].number if call.previous else row.number for call in calls])
     if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
         raise MalformedRequest("a key or a value is too short or too long")
 
@@ -89,7 +94,7 @@ def decode_calls(
 
     if identities:
         columns.clients, columns.numbers = identities
-    columns.kinds, columns.values = bytearray([row.number]) * count, values or [None] * count
+    columns.kinds, columns.values = kinds, values or [None] * count
     if (conditions := [*map(_condition, calls)]).count(UNSET) < count:
         columns.conditions = {i: version for i, version in enumerate(conditions) if version is not UNSET}
     if "if_absent" in calls[0].__struct_fields__ and any(map(_is_new, calls)):
@@ -157,6 +162,8 @@ class _Entry(Struct, gc=False):
 
 class _Written(Struct, gc=False):
     value: str | UnsetType
+    previous: str | UnsetType
+    expires_at: int | UnsetType
     version: b.Version | None
     shard: str
     consistency: str
@@ -179,14 +186,20 @@ def encode_results(batch: Batch, reply: BatchReply, shards: list[str], node: str
         values = map(bytes.decode, values)
     else:
         values = [UNSET if value is None else value.decode() for value in values] if values else _OMITTED
+    expiries = map(reply.expires_at.get, range(len(shards)), _OMITTED) if reply.expires_at else _OMITTED
     if batch.kinds[0] != b.GET:
-        return [*map(_encode, map(_Written, values, reply.versions(), shards, level, found))]
+        previous: Iterable[Any] = _OMITTED
+        if reply.values and len(batch.kinds.translate(None, RETURNS_PREVIOUS)) < len(shards):
+            pairs = [
+                (UNSET, v) if k in RETURNS_PREVIOUS else (v, UNSET) for k, v in zip(batch.kinds, values, strict=True)
+            ]
+            values, previous = zip(*pairs, strict=True)
+        return [*map(_encode, map(_Written, values, previous, expiries, reply.versions(), shards, level, found))]
 
     if is_whole and type(reply.epochs) is int and type(reply.seqs) is list:
         versions = zip(repeat(reply.epochs), reply.seqs)
     else:
         versions = [version or UNSET for version in reply.versions()]
-    expiries = map(reply.expires_at.get, range(len(shards)), _OMITTED) if reply.expires_at else _OMITTED
     read = repeat(dict(zip(("epoch", "seq", "age_ms"), reply.read, strict=True))) if reply.read else _OMITTED
     keys, times = map(bytes.decode, batch.keys), reply.times_ms(UNSET)
     entries = map(_Entry, keys, found, values, versions, times, expiries, shards, repeat(node), level, read)

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from bus_kv.errors import BusKVError, NoShard, ShardUnknown
+from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import replies
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.codec import EPOCH, shaped
+from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.protocol.replies import GroupReply, VerbReply
 from bus_kv.protocol.shard_map import DeletedRange, GroupRange, ShardMap
 from bus_kv.routing.router import being_replaced
+
+CURSORS_FORMAT = 3
+"""The first format in which a delete_prefix has a cursor."""
 
 
 class Page:
@@ -35,6 +40,8 @@ class Page:
         self._group_ranges: list[GroupRange] = []
         self._is_skipped = False
         """Whether a group has left keys of a delete_prefix for the next request."""
+        self._has_cursors = False
+        """Whether all nodes take the cursor of a delete_prefix."""
         self._is_lost = False
         """Whether a forced recovery may have lost the receipt's entire epoch."""
 
@@ -66,7 +73,7 @@ class Page:
             # Use key order, so that after any move a retry visits only groups that know the request.
             owners = [(s.start, s.group) for s in found] + [(w.start, w.group) for w in was]
             group = self._plan_visits([id for _, id in sorted(owners)], map)
-            self.handed = map.handed(group) if group else None
+            self.handed, self._has_cursors = map.handed(group) if group else None, map.format >= CURSORS_FORMAT
             return group
         if not found:
             return None
@@ -143,14 +150,28 @@ class Page:
             self._is_skipped |= "skipped" in reply and reply["skipped"]
             if not reply["deleted"] and reply["next"] is None and self._skip_group():
                 return None
-            has_more = reply["next"] is not None or len(self._groups) > 1 or self._is_skipped
-            return {"results": [{"deleted": reply["deleted"], "version": reply["version"], "more": has_more}]}
+            return {"results": [self._deleted(reply)]}
         assert isinstance(request, r.RangeRequest), "`read` has checked that the page fits the request"
         position = self._resume_at if reply["next"] is None else reply["next"]
         cursor = None if position is None else r.make_cursor(request, position)
         if "count" in reply:
             return {"count": reply["count"], "cursor": cursor}
         return {"items": reply["items"], "cursor": cursor}
+
+    def _deleted(self, page: replies.DeletedPage) -> replies.OperationResult:
+        """Return the result of a delete_prefix. Its cursor is the first position that no group has dealt with.
+
+        Without a cursor, steady writes of low keys would keep the requests from ever reaching the high ones.
+        """
+        request = self.request
+        assert isinstance(request, r.DeletePrefixRequest)
+        rest = [each.start for each in self._group_ranges if each.group in self._groups[1:]]
+        rest += [request.start] if self._is_skipped else [] if page["next"] is None else [page["next"]]
+        result = replies.OperationResult(deleted=page["deleted"], version=page["version"], more=bool(rest))
+        position, (prefix, _) = max(request.start, min(rest, default=b"")), request.keys or (b"", None)
+        if rest and self._has_cursors:  # the log names position and prefix in one key
+            result["cursor"] = r.make_cursor(request, position[: KEY_BYTES_MAX + HASH_BYTES - len(prefix)])
+        return result
 
 
 def _empty_page(request: r.RangeRequest) -> GroupReply:

@@ -19,12 +19,14 @@ from typing import NamedTuple
 from bus_kv.core.disk import ClientRow, Clients, RunRow
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX, Knobs
 from bus_kv.protocol.batch import DELETE_PREFIX, REPEATED, Batch
-from bus_kv.protocol.logged import LoggedBatch, applied_count, returned_values
+from bus_kv.protocol.logged import LoggedBatch, Returned, applied_count, returned_values
 
 WINDOW_BYTES_MAX = 32 << 20
 """Limit of the operations in memory, by the estimates below. `dedup_runs_max` limits the runs themselves."""
 RESULT_BYTES, NUMBER_BYTES, SINGLE_BYTES = 5, 40, 320
 """Memory of an operation in its run, of a number in a list, and of an item of `Runs.singles` with its client's name."""
+RETURNED_BYTES = 180
+"""Memory of an item of `Run.returned`, without the bytes of its value."""
 SINGLE_MAX = 100_000
 """Limit of `Runs.singles` for one client's runs from disk."""
 UNLISTED = NUMBER_MAX + 1
@@ -42,8 +44,8 @@ class Run(NamedTuple):
     first: int
     """The batch's first seq."""
     time_ms: int
-    returned: dict[int, bytes]
-    """Values returned by commands, by operation index."""
+    returned: dict[int, Returned]
+    """Values in the replies, by operation index."""
 
     def find(self, number: int, index: int) -> FirstResult | None:
         at, end = bisect_left(self.numbers, number), bisect_right(self.numbers, number)
@@ -77,7 +79,7 @@ class FirstResult(NamedTuple):
         return self.run.digests[4 * self.at : 4 * self.at + 4]
 
     @property
-    def returned(self) -> bytes | None:
+    def returned(self) -> Returned | None:
         return self.run.returned.get(self.at)
 
     @property
@@ -264,7 +266,9 @@ class DedupWindow:
                     client.singles[number, 0] = run, at
                     if number > client.newest:  # max() would double the time of this loop
                         client.newest = number
-        size = operation_bytes * len(run.outcomes) + sum(map(len, run.returned.values()))
+        size = operation_bytes * len(run.outcomes)
+        if run.returned:
+            size += sum([RETURNED_BYTES + len(each.value) for each in run.returned.values()])
         self._by_age.append((ids, run, size))
         self._bytes += size
 

@@ -17,11 +17,13 @@ from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, decode_batch, joined
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.operations import PLAIN_KINDS, RETURNS_PREVIOUS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.transactions import Intent, Step, TxnId
 
 _READING = (*b.READING, b.CHECK)
 _NEVER_BLOCKED = (b.DECIDE, b.ABORT, b.TXN_STEP)
+_WITHOUT_PREVIOUS = bytes.maketrans(RETURNS_PREVIOUS, RETURNS_PREVIOUS.translate(PLAIN_KINDS))
 _COMMIT_HEAD = bytes([b.DECIDE, b.TXN_STEP])
 
 
@@ -219,6 +221,7 @@ class Locks:
         if not writes:
             return batch
         writes.conditions = {}  # they were checked for the intent, and locked keys do not change
+        writes.kinds = writes.kinds.translate(_WITHOUT_PREVIOUS)  # the votes have returned those values
         whole = joined(batch, writes)
         whole.client, whole.consistency = batch.client, batch.consistency
         whole.numbers, whole.indexes = [batch.numbers[0]] * len(whole), [*range(len(whole))]

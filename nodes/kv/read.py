@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from bus_kv.core.disk import VALUE, ClientRow, Failed, Lookup, QueryDisk, RecordRow, RequestsOf, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, Batch, BatchReply
-from bus_kv.protocol.operations import COMMANDS
+from bus_kv.protocol.operations import READS_VALUE
 from nodes.kv.dedup import DiskRuns
 from nodes.kv.locks import locked_by_another
 from nodes.kv.table import Known, Table, version_of
@@ -109,7 +109,7 @@ def values_needed(
         if kind == b.GET and reply_bytes > 0:
             reply_bytes -= len(record[VALUE])
             needed.append(i)
-        elif kind in COMMANDS and command_bytes > 0 and i not in repeats:
+        elif kind in READS_VALUE and command_bytes > 0 and i not in repeats:
             command_bytes -= len(record[VALUE])
             needed.append(i)
     return needed

@@ -29,8 +29,17 @@ from bus_kv.errors import (
 from bus_kv.knobs import KEY_BYTES_MAX, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
-from bus_kv.protocol.logged import LoggedBatch, applied_count
-from bus_kv.protocol.operations import COMMANDS, RETURNS_VALUE, Command, Content, kinds_where
+from bus_kv.protocol.logged import LoggedBatch, Returned, applied_count
+from bus_kv.protocol.operations import (
+    COMMANDS,
+    PLAIN_KINDS,
+    READS_VALUE,
+    RETURNS_PREVIOUS,
+    RETURNS_VALUE,
+    Command,
+    Content,
+    kinds_where,
+)
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import (
     ABORTED_BY_CONFLICT,
@@ -59,8 +68,13 @@ _REFUSALS: dict[int, tuple[type[DataError], str]] = {
     b.UNDONE: (PreconditionFailed, "the request was refused the first time; read the key again"),
     b.OVER_QUOTA: (QuotaExceeded, "the keyspace was above its quota; make room, and use a new request_id"),
     b.CONFLICTED: (Conflict, "the transaction was aborted; begin it again with a new request_id"),
+    b.OUT_OF_BOUNDS: (PreconditionFailed, "the sum was outside the bounds the first time; nothing was written"),
+    b.NO_COUNTER: (PreconditionFailed, "the key was absent the first time; nothing was written"),
 }
 """The outcomes of the refusals that are decisions, each with its error and the message for a repeat (R6)."""
+_REASONS = {b.OUT_OF_BOUNDS: "bounds", b.NO_COUNTER: "absent"}
+"""The refusals whose `reason` the log keeps, because callers act on it."""
+_REASON_OUTCOMES = {reason: outcome for outcome, reason in _REASONS.items()}
 _ABORT_OUTCOMES = {ABORTED_BY_CONFLICT: b.CONFLICTED, ABORTED_BY_QUOTA: b.OVER_QUOTA}
 
 
@@ -163,8 +177,8 @@ class Evaluator:
         self.epochs, self.seqs = [self.epoch] * count, [0] * count
         self.failures: dict[int, ErrorBody] = {}
         self.found: dict[int, Known] = {}
-        self.returned: dict[int, bytes] = {}
-        """Values that commands and transaction steps return."""
+        self.returned: dict[int, Returned] = {}
+        """Values that writes and transaction steps return."""
         self._log_room = sizes.batch - b.ENVELOPE_BYTES
         self._reply_room = sizes.entry - b.RESULT_BYTES * count
 
@@ -191,6 +205,10 @@ class Evaluator:
         added = data_bytes_added(self.writes, {key: self.before[key] for key in self.writes})
         is_partial = batch.is_multi_txn and b.REPEATED in self.logged
         replacement = self.batch if is_partial or self.batch is not self._original else None
+        if self.batch is not self._original:
+            new = {i: each for i, each in self.returned.items() if self.logged[i] in b.APPLIED}
+            previous = {i: each.value for i, each in new.items() if each.is_previous}
+            replacement = replace(self.batch, kinds=batch.kinds.translate(PLAIN_KINDS), previous=previous)
         return Evaluation(self.writes, bytes(self.logged), added, self._reply(), replacement)
 
     def _evaluate_each(self, digests: bytes, blocked: Collection[int] = ()) -> None:
@@ -232,9 +250,12 @@ class Evaluator:
         if not self._check_condition(i, record):
             return
         try:
-            is_written = kind in (b.PUT, b.PURGE) or (
-                record is not None if kind == b.DELETE else self._execute(i, COMMANDS[kind], record)
-            )
+            if kind in COMMANDS:
+                is_written = self._execute(i, COMMANDS[kind], record)
+            else:
+                is_written = record is not None or PLAIN_KINDS[kind] != b.DELETE
+            if kind in RETURNS_PREVIOUS and record is not None:
+                self._return_previous(i, record)
         except PreconditionFailed as refusal:
             self._refuse(i, refusal)
             return
@@ -329,30 +350,41 @@ class Evaluator:
             return False
         if len(result.value) > self._sizes.value:
             raise PreconditionFailed(f"the new value would exceed {self._sizes.value} bytes")
-        if command.returns_value:
-            self.returned[i] = result.value
+        if batch.kinds[i] in RETURNS_VALUE:
+            self.returned[i] = Returned(result.value, result.ttl_ms and b.expiry_ms(result.ttl_ms, self.time_ms))
         batch.values[i] = result.value
         if result.ttl_ms is not None:
             batch.ttls_ms[i] = result.ttl_ms
         return True
 
+    def _return_previous(self, i: int, record: Known) -> None:
+        """Raises PreconditionFailed unless one log entry holds both values. A repeat needs the previous one (R6)."""
+        previous = record[VALUE]
+        assert isinstance(previous, bytes), "`_reserve_room` skips values that were not read"
+        if len(previous) + len(self.batch.values[i] or b"") > self._sizes.value:
+            advice = "get the key, and write it with if_version instead of previous"
+            raise PreconditionFailed(
+                f"the previous and the new value together exceed {self._sizes.value} bytes; {advice}"
+            )
+        self.returned[i] = Returned(previous, is_previous=True)
+
     def _reserve_room(self, i: int, kind: int) -> bool:
         """Reserve space for the operation's value in the log record and in the reply. Return whether it fits."""
         if i in self.seen:
             first = self.seen[i]
-            returned_bytes = len((first and first.returned) or b"")
+            returned_bytes = len(first.returned.value) if first and first.returned else 0
         else:
             key, argument = self.batch.keys[i], self.batch.values[i] or b""
-            record = self._latest(key) if kind in COMMANDS else None
-            size = len(argument)
-            if kind in COMMANDS:  # a result above the limit is refused, and a refused command keeps its argument
-                bound = COMMANDS[kind].result_bytes_max(0 if record is None else len(record[VALUE]), size)
+            record = self._latest(key) if kind in READS_VALUE else None
+            size, present = len(argument), 0 if record is None else len(record[VALUE])
+            if kind in READS_VALUE:  # a result above the limit is refused, and a refused command keeps its argument
+                bound = COMMANDS[kind].result_bytes_max(present, size) if kind in COMMANDS else present + size
                 size = max(size, min(bound, self._sizes.value))
             self._log_room -= b.operation_bytes(key[:KEY_BYTES_MAX], None) + size  # it includes a token's prefix
             self._log_room -= b.CLIENT_BYTES if i and self.batch.clients else 0
             if self._log_room < 0 or (record is not None and type(record[VALUE]) is Unread):
                 return False
-            returned_bytes = size if kind in RETURNS_VALUE else 0
+            returned_bytes = size if kind in RETURNS_VALUE else min(present, size) if kind in RETURNS_PREVIOUS else 0
         self._reply_room -= max(0, returned_bytes - b.RESULT_VALUE_BYTES)
         # The first of several independent requests always fits, so the sender makes progress.
         return self._reply_room >= 0 or (i == 0 and not self.batch.indexes)
@@ -380,7 +412,7 @@ class Evaluator:
             # The writes are committed, so they apply even if max_payload, free memory or a quota has shrunk.
             self._sizes, self._full_node, self._limits = b.Sizes(1 << 40), "", None
             self._log_room = self._reply_room = self._sizes.batch
-            self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
+            self.returned[0] = Returned(b"%d" % max(self._locks.count(step.attempt) - 1, 0))
         self._evaluate_each(digests)
 
     def _evaluate_prepare(self, digests: bytes) -> None:
@@ -389,7 +421,7 @@ class Evaluator:
         self._reports_growth = growth_in(self.batch.values[0]) is not None
         self._evaluate_each(digests)
         if self._reports_growth and 0 not in self.failures:
-            self.returned[0] = encode_growth(self._growth_of_intent())
+            self.returned[0] = Returned(encode_growth(self._growth_of_intent()))
         self.batch = self._original  # commands are executed again when the intent is resolved
         written: set[bytes] = set()
         for i, (kind, key) in enumerate(zip(self.batch.kinds, self.batch.keys, strict=True)):
@@ -493,13 +525,18 @@ class Evaluator:
             self._fail([i], PreconditionFailed(message) if is_cancelled else _id_reused(batch, i))
         elif first.outcome in _REFUSALS:
             error, message = _REFUSALS[first.outcome]
-            self._fail([i], error(message))
-        elif first.outcome in b.APPLIED and batch.kinds[i] in RETURNS_VALUE and first.returned is None:
+            refusal = error(message)
+            if first.outcome in _REASONS:
+                refusal.detail["reason"] = _REASONS[first.outcome]
+            self._fail([i], self._with_expiry(i, refusal))
+        elif first.returned is None and _has_returned(batch.kinds[i], first.outcome):
             message = "the request was applied, but its result may have been purged since; read the key"
             self._fail([i], OutcomeUnknown(message, retriable=False))
         elif first.outcome in b.APPLIED:
             self._set_result(i, first.version, first.outcome)
-            if first.returned is not None:
+            if first.returned is not None and not (
+                is_abort and first.returned.is_previous
+            ):  # it would seem the new one
                 self.returned[i] = first.returned
         elif first.outcome == b.REFRESHED:  # the digest covers the condition
             self._set_result(i, batch.conditions.get(i) or (self.epoch, 0), b.REFRESHED)
@@ -515,7 +552,7 @@ class Evaluator:
             write = self.seen.get(j) if batch.keys[j] == batch.keys[i] else None
             # A put that was retried separately may have been executed after the get.
             if write is not None and write.outcome in b.APPLIED and write.version < first.version:
-                if batch.kinds[j] != b.PUT:
+                if PLAIN_KINDS[batch.kinds[j]] != b.PUT:
                     break  # the full result of a command is not stored either
                 self._set_found(i, _put_record(batch, j, *write.version, write.run.time_ms, self._has_times))
                 return
@@ -530,7 +567,7 @@ class Evaluator:
         batch, first = self.batch, self.seen.get(0)
         unresolved = self._locks.decision_of(batch)
         if unresolved is not None:
-            self.returned[0] = unresolved.attempt.encode()
+            self.returned[0] = Returned(unresolved.attempt.encode())
         fingerprint = batch.values and batch.values[0]  # a query for the decision has none
         if first and first.outcome == b.MISSING and fingerprint and first.digest != digests[:4]:
             self._fail(range(len(batch)), _id_reused(batch, 0))
@@ -565,8 +602,16 @@ class Evaluator:
 
     def _refuse(self, i: int, refusal: PreconditionFailed) -> None:
         """Fail an operation and log the refusal, so that a repeat fails too (R6)."""
-        self.logged[i] = b.REFUSED
-        self._fail([i], refusal)
+        reason = "" if self.batch.atomic else refusal.detail.get("reason", "")  # `_undo` looks for REFUSED
+        self.logged[i] = _REASON_OUTCOMES.get(reason, b.REFUSED)
+        self._fail([i], self._with_expiry(i, refusal))
+
+    def _with_expiry(self, i: int, refusal: BusKVError) -> BusKVError:
+        """Tell the caller of a counter that is at its bound when it expires. A repeat gets the present time of that."""
+        record = self._latest(self.batch.keys[i]) if refusal.detail.get("reason") == "bounds" else None
+        if record and record[EXPIRES_AT] is not None:
+            refusal.detail["expires_at"] = record[EXPIRES_AT]
+        return refusal
 
     def _refuse_new_key(self, i: int) -> None:
         """Fail an operation without deciding it, so that it can be sent again when there is room."""
@@ -588,9 +633,17 @@ class Evaluator:
             if self.found:
                 reply.times = b.packed_times([r[WRITTEN_AT] if r else None for r in records])
             fit_values(reply, self._reply_room)
-            for i, value in self.returned.items():  # their space is already reserved
+            for i, (value, expires_at, _) in self.returned.items():  # their space is already reserved
                 values[i] = value
+                if expires_at is not None:
+                    reply.expires_at[i] = expires_at
         return reply
+
+
+def _has_returned(kind: int, outcome: int) -> bool:
+    if kind in RETURNS_PREVIOUS:
+        return outcome in (b.REPLACED, b.DELETED)
+    return kind in RETURNS_VALUE and outcome in b.APPLIED
 
 
 def _repeat_delete_prefix(seen: dict[int, FirstResult | None], digests: bytes) -> BatchReply | None:

@@ -256,6 +256,8 @@ class _KeyHistory:
             return ""
         if not _meets_condition(write, before):
             return "was applied against its condition"
+        if write.wants_previous and write.found is not None and write.previous != before.value:
+            return f"has returned {write.previous!r} as the previous value, the log has {before}"
         if value is None and before.value is None and not write.is_purge:
             return "changed an absent key"
         return "" if write.found in (None, before.value is not None) else "reports a wrong `found`"

@@ -70,6 +70,9 @@ class Call:
     """Number in the request_id, if the caller chose one."""
     is_purge: bool = False
     """Whether a delete is a purge, which is applied even to an absent key."""
+    wants_previous: bool = False
+    previous: bytes | None = None
+    """The previous value in the reply."""
     is_atomic: bool = False
     is_remote: bool = False
     """Whether this is a committed put outside its transaction's deciding group. Only the log has its version."""

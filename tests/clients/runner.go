@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"maps"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -35,6 +36,9 @@ type call struct {
 	By, Wait_ms, TTL_ms, Timeout_ms, Cancel_after_ms                int64
 	Callers, For_ms                                                 int64
 	Reverse, Updates_only, Only_tries, In_background                bool
+	Confirm                                                         string
+	Minimum, Maximum                                                *int64
+	If_exists, Previous                                             bool
 	Revision                                                        json.RawMessage
 	Calls, Ops, Reads                                               []call
 }
@@ -42,12 +46,13 @@ type call struct {
 type fields = map[string]any
 
 var (
-	nc      *nats.Conn
-	kv      *buskv.KeyValue
-	watcher *buskv.KeyWatcher
-	lock    *buskv.Lock
-	timeout time.Duration
-	root    string
+	nc       *nats.Conn
+	kv       *buskv.KeyValue
+	watcher  *buskv.KeyWatcher
+	lock     *buskv.Lock
+	timeout  time.Duration
+	root     string
+	keyspace string
 
 	violations atomic.Int64
 )
@@ -68,7 +73,8 @@ func answer(c call) fields {
 	result, err := execute(c)
 	if failure, ok := errors.AsType[*buskv.Error](err); ok {
 		isCondition := errors.Is(err, jetstream.ErrKeyRevisionMismatch)
-		if isCondition != (failure.Code == "PRECONDITION_FAILED") {
+		isAbsent := errors.Is(err, jetstream.ErrKeyNotFound)
+		if isCondition != (failure.Code == "PRECONDITION_FAILED" && failure.Reason == "") || isAbsent != (failure.Reason == "absent") {
 			log.Fatal("the wrong errors match those of NATS KV: ", err)
 		}
 		return shownFailure(failure)
@@ -81,6 +87,9 @@ func answer(c call) fields {
 func execute(c call) (result fields, err error) {
 	if c.Call == "connect" {
 		timeout, root = time.Duration(c.Timeout_ms)*time.Millisecond, c.Root
+	}
+	if c.Keyspace != "" {
+		keyspace = c.Keyspace
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -167,6 +176,15 @@ func execute(c call) (result fields, err error) {
 	case "incr":
 		sum, err := kv.Incr(ctx, key, c.By, c.option())
 		return fields{"sum": sum, "digits": fmt.Sprint(sum)}, err
+	case "execute":
+		entry, err := kv.Execute(ctx, c.ops()[0])
+		if err != nil {
+			return nil, err
+		}
+		return shown(entry), nil
+	case "clear":
+		deleted, err := kv.Clear(ctx, cmp.Or(c.Confirm, keyspace))
+		return fields{"deleted": deleted}, err
 	case "history":
 		entries, err := kv.History(ctx, key)
 		return fields{"entries": allShown(entries)}, err
@@ -284,6 +302,18 @@ func (c call) option() buskv.Option {
 	if c.By != 0 {
 		option["by"] = c.By
 	}
+	if c.Minimum != nil {
+		maps.Copy(option, buskv.Minimum(*c.Minimum))
+	}
+	if c.Maximum != nil {
+		maps.Copy(option, buskv.Maximum(*c.Maximum))
+	}
+	if c.If_exists {
+		maps.Copy(option, buskv.IfExists())
+	}
+	if c.Previous {
+		maps.Copy(option, buskv.WithPrevious())
+	}
 	return option
 }
 
@@ -308,8 +338,13 @@ func shown(e *buskv.Entry) fields {
 	}
 	names := map[jetstream.KeyValueOp]string{jetstream.KeyValuePut: "put",
 		jetstream.KeyValueDelete: "delete", jetstream.KeyValuePurge: "expire"}
+	var previous any
+	if e.Previous() != nil {
+		previous = hex.EncodeToString(e.Previous())
+	}
 	return fields{
-		"key": hex.EncodeToString([]byte(e.Key())), "value": hex.EncodeToString(e.Value()),
+		"previous": previous,
+		"key":      hex.EncodeToString([]byte(e.Key())), "value": hex.EncodeToString(e.Value()),
 		"revision": shownRevision(e.Revision()), "expires": e.ExpiresAt() != 0,
 		"op": names[e.Operation()], "cursor": e.Cursor(), "found": e.Found(),
 		"expires_at": e.ExpiresAt(), "time": max(e.Created().UnixMilli(), 0),
@@ -321,6 +356,7 @@ func shownFailure(e *buskv.Error) fields {
 	return fields{
 		"error": e.Code, "retry": e.Retry, "request_id": e.RequestID, "met": e.Met,
 		"revision": shownRevision(e.Revision), "cursor": e.Cursor, "since": e.Since,
+		"reason": e.Reason, "expires_at": e.ExpiresAt,
 	}
 }
 

@@ -10,11 +10,19 @@ const nats = require("@nats-io/transport-node");
 const hex = (bytes) => Buffer.from(bytes ?? "").toString("hex");
 const bytes = (hex) => (hex === undefined ? undefined : Buffer.from(hex, "hex"));
 const OPERATIONS = { PUT: "put", DEL: "delete", PURGE: "expire" };
-let nc, kv, options, watcher, lock;
+let nc, kv, keyspace, options, watcher, lock;
 let violations = 0;
 
-function opOf({ call, key, value, by, ttl_ms, revision }) {
-  return { op: call, key: bytes(key), value: bytes(value), by, ttl: ttl_ms, previousSeq: revision };
+function opOf({ call, key, value, ttl_ms, revision, if_exists, by, minimum, maximum, previous }) {
+  const options = { by, minimum, maximum, previous, ifExists: if_exists };
+  return {
+    op: call,
+    key: bytes(key),
+    value: bytes(value),
+    ttl: ttl_ms,
+    previousSeq: revision,
+    ...options,
+  };
 }
 
 function shown(entry) {
@@ -23,6 +31,7 @@ function shown(entry) {
     key: hex(entry.keyBytes),
     op: OPERATIONS[entry.operation],
     value: hex(entry.value),
+    previous: entry.previous ? hex(entry.previous) : null,
     revision: entry.revision ?? null,
     expires: !!entry.expiresAt,
     expires_at: entry.expiresAt,
@@ -68,6 +77,7 @@ async function execute(c) {
       options = { root: c.root, timeout: c.timeout_ms };
     // falls through
     case "use":
+      keyspace = c.keyspace;
       kv = await new Kvm(nc).open(c.keyspace, options);
       return {};
     case "load": {
@@ -97,9 +107,13 @@ async function execute(c) {
     case "purge":
       return (await kv[c.call](key, opts), {});
     case "incr": {
-      const sum = await kv.incr(key, c.by, opts);
+      const sum = await kv.incr(key, c.by, { ...opOf(c), signal });
       return { sum: Number(sum), digits: String(sum) };
     }
+    case "execute":
+      return shown(await kv.execute(opOf(c.ops[0])));
+    case "clear":
+      return { deleted: await kv.clear(c.confirm ?? keyspace) };
     case "history":
       return { entries: (await all(await kv.history({ key }))).map(shown) };
     case "delete_all": {

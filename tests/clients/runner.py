@@ -5,6 +5,7 @@ is whatever the runner has printed before, and null means absent. A failure is {
 fields of its body. The call "values" reads a watch until the client marks the end of the initial values. The call
 "delete_all" deletes the entries of a scan in one transaction, and names their keys as the client has returned them.
 The call "lock" takes the lock that its key names. "guarded_put", "check", "wait_lost" and "unlock" use the newest lock.
+"execute" runs its one operation, and returns the whole result. "clear" names the keyspace, or else its `confirm`.
 "use" changes the keyspace, and keeps the connection. "load" lets `callers` put a value again and again `for_ms`.
 The other two runners do not wait for a call that has `in_background`. Their call "violations" returns how many
 messages NATS has forbidden.
@@ -21,12 +22,13 @@ from bus_kv.knobs import Knobs
 
 Fields = dict[str, Any]
 BYTE_FIELDS = ("key", "value", "prefix", "start", "end")
+OPTIONS = ("minimum", "maximum", "if_exists", "previous")
 
 
 def arguments(call: Fields) -> Fields:
     """Return the arguments of a call under the names of the Python client."""
     fields: Fields = {name: bytes.fromhex(call[name]) for name in BYTE_FIELDS if name in call}
-    fields |= {name: call[name] for name in ("ttl_ms", "by", "reverse") if name in call}
+    fields |= {name: call[name] for name in ("ttl_ms", "by", "reverse", *OPTIONS) if name in call}
     if "revision" in call:
         fields["if_version"] = call["revision"] and tuple(call["revision"])
     return fields
@@ -40,6 +42,7 @@ def shown(item: Any) -> Fields:
     return {
         "key": (get("key") or b"").hex(),
         "value": (get("value") or b"").hex(),
+        "previous": None if (previous := get("previous")) is None else previous.hex(),
         "op": get("op"),
         "revision": get("version"),
         "expires": bool(get("expires_at")),
@@ -144,6 +147,14 @@ class Runner:
             case "incr":
                 count = await db.incr(**given)
                 return {"sum": count.value, "digits": count.text}
+            case "execute":
+                given |= operations[0]
+                result = await getattr(db, given.pop("op"))(**given)
+                return shown(
+                    {"value": result.text.encode(), "expires_at": result.expires_at} if "by" in given else result
+                )
+            case "clear":
+                return {"deleted": await db.clear(keyspace=self.keyspace)}
             case "history":
                 versions = [shown(past) | {"key": call["key"]} async for past in db.history(**given)]
                 return {"entries": versions[::-1]}

@@ -70,7 +70,8 @@ class Alone:
     def delete_prefix(self, request: DeletePrefixRequest) -> Any:
         pages: list[Any] = []
         PageReader(self.store, lambda: 0).scan(request.scan(request.start, request.end), pages.append)
-        return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False)
+        before = self.log.last
+        return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), False, before)
 
     def commit(self) -> None:
         for entry in self.log.entries[self.committed :]:

@@ -116,7 +116,19 @@ _add_group(
 )
 
 _DATA = "Read and write"
-_add(_DATA, data.get, data.put, data.delete, data.purge, data.incr, data.touch, data.refresh, data.scan, data.batch)
+_add(
+    _DATA,
+    data.get,
+    data.put,
+    data.delete,
+    data.purge,
+    data.clear,
+    data.incr,
+    data.touch,
+    data.refresh,
+    data.scan,
+    data.batch,
+)
 _add(_DATA, lock.lock)
 
 _QUERY = "Query and follow changes"

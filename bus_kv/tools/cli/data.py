@@ -1,4 +1,4 @@
-"""Commands that read and write keys: get, put, delete, incr, touch, refresh, scan, batch."""
+"""Commands that read and write keys: get, put, delete, purge, clear, incr, touch, refresh, scan, batch."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from bus_kv.client.arguments import as_bound
 from bus_kv.client.client import Client
 from bus_kv.client.queries import BATCH, OPERATION, SCAN, Paged, TypedVerb, pages
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
@@ -23,7 +24,7 @@ from bus_kv.protocol.replies import OperationOutcome, OperationResult
 from bus_kv.protocol.requests import Body, given
 from bus_kv.protocol.verbs import parse_request_id
 from bus_kv.runtime.process import FAILED, OK
-from bus_kv.tools.cli.command import Call, CommandFailed, file_errors
+from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, confirm, file_errors
 from bus_kv.tools.cli.output import show, version_text
 
 _TTL = re.compile(r"(\d+)(ms|s|m|h|d)")
@@ -74,6 +75,7 @@ IfVersion = Annotated[
         parser=_if_version, metavar="EPOCH,SEQ", help="require this version; null requires the key to be absent"
     ),
 ]
+Previous = Annotated[bool, typer.Option("--previous", help="print the value that the key had, as `get` does")]
 RequestId = Annotated[
     str | None, typer.Option(metavar="CLIENT:N", help="a repeat with the same id is not executed twice")
 ]
@@ -92,11 +94,15 @@ async def get(call: Call, key: Key, keyspace: Keyspace = "default", consistency:
     if call.out.as_json:
         call.out.document(reply)
     elif reply["found"]:
-        sys.stdout.buffer.write((reply["value"] or b"") + (b"\n" if sys.stdout.isatty() else b""))
-        sys.stdout.buffer.flush()
+        _print_value(reply["value"] or b"")
     else:
         call.out.note(f"bus-kv: key {show(os.fsencode(key))} is absent")
     return OK if reply["found"] else FAILED
+
+
+def _print_value(value: bytes) -> None:
+    sys.stdout.buffer.write(value + (b"\n" if sys.stdout.isatty() else b""))
+    sys.stdout.buffer.flush()
 
 
 async def put(
@@ -107,6 +113,7 @@ async def put(
     ttl_ms: TtlMs = None,
     if_absent: Annotated[bool, typer.Option("--if-absent", help="require an absent key")] = False,
     if_version: IfVersion = None,
+    previous: Previous = False,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
     request_id: RequestId = None,
@@ -118,12 +125,13 @@ async def put(
     - `bus-kv put apple fruit`
     - `bus-kv put photo - < photo.png`
     - `bus-kv put lock me --if-absent --ttl 60s`
+    - `bus-kv put apple company --previous`
     """
     if if_absent and if_version is not None:
         raise typer.BadParameter("--if-absent and --if-version cannot be combined")
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     fields = _fields(key, keyspace, consistency) | (if_version or {})
-    fields |= given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
+    fields |= given(value=content, if_absent=if_absent or None, previous=previous or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
     await _write(call, "put", fields, request_id)
 
 
@@ -131,6 +139,7 @@ async def delete(
     call: Call,
     key: Key,
     if_version: IfVersion = None,
+    previous: Previous = False,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
     request_id: RequestId = None,
@@ -139,8 +148,9 @@ async def delete(
 
     - `bus-kv delete apple`
     - `bus-kv delete apple --if-version 3,42`
+    - `bus-kv delete tokens/7f3a --previous`
     """
-    fields = _fields(key, keyspace, consistency) | (if_version or {})
+    fields = _fields(key, keyspace, consistency) | (if_version or {}) | given(previous=previous or None)
     await _write(call, "delete", fields, request_id)
 
 
@@ -162,25 +172,49 @@ async def purge(
     await _write(call, "purge", fields, request_id)
 
 
+async def clear(
+    call: Call,
+    keyspace: Annotated[str, typer.Argument(help="keyspace name", show_default=False)],
+    yes: Annotated[bool, typer.Option("--yes", help="do not ask")] = False,
+) -> None:
+    """Delete all keys of a keyspace, including those of locks. The keyspace, its settings and its history stay.
+
+    This is not atomic. A key that is written meanwhile may stay.
+
+    - `bus-kv clear cache`
+    """
+    if not yes:
+        count = await call.with_client(lambda db: db.count(keyspace=keyspace))
+        confirm(f"Delete all {count:,} keys of keyspace {keyspace}?")
+    deleted = await call.with_client(lambda db: db.clear(keyspace=keyspace), PATIENT)
+    call.out.result({"deleted": deleted}, f"keys deleted: {deleted:,}")
+
+
 async def incr(
     call: Call,
     key: Key,
     by: Annotated[int, typer.Option(help="amount to add; negative to subtract")] = 1,
     ttl: Ttl = None,
     ttl_ms: TtlMs = None,
+    minimum: Annotated[int | None, typer.Option(help="refuse if the sum would be lower")] = None,
+    maximum: Annotated[int | None, typer.Option(help="refuse if the sum would be higher")] = None,
+    if_exists: Annotated[bool, typer.Option("--if-exists", help="refuse if the key is absent")] = False,
+    if_version: IfVersion = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
     request_id: RequestId = None,
 ) -> None:
     """Add to a counter and print its new value. An absent key counts as 0.
 
-    The TTL applies only if this command creates the counter.
+    The TTL applies only if this command creates the counter. --json shows when it expires.
 
     - `bus-kv incr visits`
-    - `bus-kv incr stock --by -5`
-    - `bus-kv incr calls/alice --ttl 60s`
+    - `bus-kv incr stock --by -5 --minimum 0`
+    - `bus-kv incr calls/alice --ttl 60s --maximum 100`
     """
-    fields = _fields(key, keyspace, consistency) | given(by=str(by), ttl_ms=_ttl_ms(ttl, ttl_ms))
+    fields = _fields(key, keyspace, consistency) | given(by=str(by), ttl_ms=_ttl_ms(ttl, ttl_ms)) | (if_version or {})
+    low, high = as_bound("minimum", minimum), as_bound("maximum", maximum)
+    fields |= given(minimum=low, maximum=high, if_exists=if_exists or None)
     await _write(call, "incr", fields, request_id)
 
 
@@ -274,12 +308,19 @@ async def _write(call: Call, verb: str, fields: dict[str, object], request_id: s
     """Send a write. Print what it has done, or else the value that it returns."""
     with _repeatable(request_id) as id:
         reply = await call.with_client(lambda db: OPERATION[verb].send(db.call, fields | given(request_id=id)))
-    if verb in _OUTCOMES:
-        version = version_text(reply["version"])
-        at = "" if version is None else f" at version {version} of shard {reply['shard']}"
-        call.out.result(reply, _OUTCOMES[verb][reply["found"]] + at)
-    else:
+    if verb not in _OUTCOMES:
         call.out.result(reply, (reply["value"] or b"").decode())
+        return reply
+    version = version_text(reply["version"])
+    done = _OUTCOMES[verb][reply["found"]] + (
+        "" if version is None else f" at version {version} of shard {reply['shard']}"
+    )
+    if "previous" not in fields or call.out.as_json:
+        call.out.result(reply, done)
+    else:
+        call.out.note(done)
+        if "previous" in reply:
+            _print_value(reply["previous"])
     return reply
 
 
@@ -316,12 +357,12 @@ async def batch(
     The file contains one JSON object per line, or one JSON list. The operations are:
 
     - {"op":"get","key":"a"}
-    - {"op":"put","key":"a","value":"1"}, optionally with if_absent and ttl_ms
-    - {"op":"delete","key":"a"}
+    - {"op":"put","key":"a","value":"1"}, optionally with if_absent, ttl_ms and previous
+    - {"op":"delete","key":"a"}, optionally with previous
     - {"op":"purge","key":"a"}, except with --atomic
     - {"op":"touch","key":"a","ttl_ms":60000}
     - {"op":"refresh","key":"a","if_version":[1,7],"ttl_ms":60000}
-    - {"op":"incr","key":"a","by":1}, optionally with ttl_ms
+    - {"op":"incr","key":"a","by":1}, optionally with ttl_ms, minimum, maximum and if_exists
 
     All writes accept if_version; null requires the key to be absent. Use key_b64 and value_b64 for base64.
     A long file is sent in several requests, which take the numbers from that of --request-id on.
@@ -358,6 +399,8 @@ def _batch_row(operation: Body, result: OperationOutcome) -> list[object]:
     if "code" in result:
         return [op, key, f"{result['code']}: {result['message']}", None]
     outcome = _OUTCOMES[op][result["found"]] if op in _OUTCOMES else result.get("value", "is absent")
+    if "previous" in result:
+        outcome = f"{outcome!s} {show(result['previous'])}"
     return [op, key, outcome, version_text(result.get("version"))]
 
 

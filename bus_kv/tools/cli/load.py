@@ -42,6 +42,7 @@ async def load(
     value_column: Annotated[str, typer.Option(help="column that holds the values")] = "value",
     json_value: Annotated[bool, typer.Option("--json-value", help="store the whole row as a JSON object")] = False,
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="name and skip bad rows")] = False,
+    if_absent: Annotated[bool, typer.Option("--if-absent", help="leave the keys that exist as they are")] = False,
     progress: Annotated[
         Path | None, typer.Option(help="file that records the progress", show_default="FILE.bus_kv-progress")
     ] = None,
@@ -68,6 +69,8 @@ async def load(
     before that row are written. Even with --skip-bad it stops at a row whose end is unknown, such as one with an
     unclosed quote, and it fails if it has skipped every row.
 
+    With --if-absent, a key that appears more than once gets any of its rows.
+
     --json-value stores a JSON line as it is. Decimals and times of Parquet become text with all their digits.
 
     It also reads the output of `bus-kv dump` and `bus-kv scan --json`. Keys keep their expires_at, and keys that have
@@ -91,7 +94,7 @@ async def load(
     """
     shape = Shape(key_column, value_column, json_value)
     if from_bucket is not None:
-        if file or format or progress or restart or not shape.is_plain:
+        if file or format or progress or restart or if_absent or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
         where: Destination = {"keyspace": keyspace or "default", "consistency": consistency}
         if not re.fullmatch(r"[A-Za-z0-9_-]+", from_bucket):
@@ -109,10 +112,11 @@ async def load(
     source = "stdin" if file == "-" else file
     with _opened(file) as stream:
         settings = {"format": str(kind), **vars(shape), "keyspace": keyspace, "consistency": consistency}
+        settings |= {"if_absent": True} if if_absent else {}
         saved = _progress_file(call, file, stream, progress, settings)
         if restart and saved is not None:
             saved.remove()
-        loader = _Loader(call, stream, kind, shape, skip_bad, saved, keyspace, consistency)
+        loader = _Loader(call, stream, kind, shape, skip_bad, saved, keyspace, consistency, if_absent)
         try:
             await call.with_client(loader.run, PATIENT)
         except BadRow as error:
@@ -132,6 +136,8 @@ async def load(
     skipped += f", skipped {expired:,} expired rows" if expired else ""
     if skipped and not loader.done.rows:
         raise CommandFailed("BAD_ROW", f"{source}: loaded no row{skipped}; check the file and the options")
+    if if_absent:
+        counts["kept"], skipped = loader.kept, f"{skipped}; {loader.kept:,} keys existed and were left alone"
     call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
 
@@ -189,6 +195,9 @@ class _Loader:
     saved: ProgressFile | None
     keyspace: str | None
     consistency: str | None
+    if_absent: bool
+    kept: int = 0
+    """Keys that this run has left alone because of `if_absent`."""
     done: Done = field(default_factory=Done)
     rows_before: int = 0
     """Rows loaded by earlier runs."""
@@ -310,7 +319,15 @@ class _Loader:
         chunk.drop_expired(int(time() * 1000))
         for ttl_ms, pairs in chunk.by_ttl().items():
             expires_at = chunk.expires_at if ttl_ms is None else None
-            await db.put_many(pairs, ttl_ms=ttl_ms, expires_at=expires_at, keyspace=keyspace, consistency=level)
+            receipts = await db.put_many(
+                pairs,
+                ttl_ms=ttl_ms,
+                expires_at=expires_at,
+                if_absent=self.if_absent,
+                keyspace=keyspace,
+                consistency=level,
+            )
+            self.kept += sum([receipt.found for receipt in receipts]) if self.if_absent else 0
 
     def _keyspace_of(self, chunk: RowChunk) -> str:
         return self.keyspace or chunk.keyspace or "default"

@@ -27,7 +27,14 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import imports
 from bus_kv.protocol.codec import encode_cbor, split_context
-from bus_kv.protocol.logged import LoggedBatch, applied_count, logged_refreshes, returned_values, seqs_taken
+from bus_kv.protocol.logged import (
+    LoggedBatch,
+    applied_count,
+    encode_returned,
+    logged_refreshes,
+    returned_values,
+    seqs_taken,
+)
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.transactions import Step, step_of
 from nodes.storage.schema import (
@@ -601,7 +608,7 @@ def _requests(batches: Sequence[LoggedBatch]) -> Any:
                     logged.epoch,
                     logged.first,
                     logged.time_ms,
-                    encode_cbor(returned) if returned else None,
+                    encode_returned(returned, logged.has_times) if returned else None,
                 )
             )
     gathered = _pieces(batches, lambda logged: len(logged.batch.clients))
@@ -632,7 +639,7 @@ def _single_requests(batches: list[LoggedBatch]) -> Any:
             seqs += [min(seq, end - 1) for seq in firsts]
         told += [None] * count
         for i, value in returned_values(logged).items():
-            told[i - count] = encode_cbor({0: value})
+            told[i - count] = encode_returned({0: value}, logged.has_times)
     outcomes = b"".join([logged.outcomes for logged in batches])
     digests = b"".join([logged.digests for logged in batches])
     number, nulls = _array(numbers, pa.uint64()), pa.nulls(len(numbers), pa.binary())

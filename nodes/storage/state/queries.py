@@ -17,6 +17,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core import disk
 from bus_kv.knobs import KEY_BYTES_MAX, LISTED_CLIENTS_MAX, NUMBER_MAX
+from bus_kv.protocol.logged import decode_returned
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_detached, keyspace_in, token_range
 from bus_kv.runtime.files import sync_directory, sync_file
 from nodes.storage.schema import REQUEST_KEY, USER_KEY, key_among, within
@@ -332,4 +333,4 @@ def _decode_request(row: Row) -> disk.RunRow:
     if isinstance(numbers, int):  # see `_pack_numbers` in state/flush.py
         numbers = range(numbers, numbers + len(outcomes))
     indexes = cbor2.loads(indexes) if indexes else ()
-    return numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, cbor2.loads(returned) if returned else {}
+    return numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, decode_returned(returned) if returned else {}

@@ -78,7 +78,10 @@ def in_hex(data: Any) -> str:
 def resolved(item: Any, names: dict[str, Any]) -> Any:
     """Convert bytes to hex, and replace the names that are known."""
     if isinstance(item, dict):
-        return {k: in_hex(v) if k in BYTE_FIELDS else resolved(v, names) for k, v in item.items()}
+        return {
+            k: in_hex(v) if k in BYTE_FIELDS or (k == "previous" and isinstance(v, str | dict)) else resolved(v, names)
+            for k, v in item.items()
+        }
     if isinstance(item, list):
         return [resolved(each, names) for each in item]
     return names.get(item, item)
@@ -102,8 +105,7 @@ def matches(result: Any, expected: Any, names: dict[str, Any]) -> bool:
 @pytest.mark.parametrize("case", [pytest.param(case, marks=marks_of(case)) for case in CASES])
 async def test_case(cluster: Cluster, language: str, runner: Process, case: str) -> None:
     async with cluster.client() as db:
-        keys = [entry.key async for entry in db.scan(keys_only=True, keyspace=KEYSPACE)]
-        await db.delete_many(keys, keyspace=KEYSPACE)
+        await db.clear(keyspace=KEYSPACE)
     proxy, names = Proxy(cluster), dict[str, Any]()
     await proxy.open()
     target = {"url": cluster.url, "root": proxy.root, "keyspace": KEYSPACE, "timeout_ms": 60_000}

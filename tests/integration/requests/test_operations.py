@@ -15,9 +15,10 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import fields as fields_of
 
+from bus_kv import BusKVError, Count, PreconditionFailed, ValueMismatch
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_USUAL, Batch, Sizes
-from bus_kv.protocol.operations import KEY_VERBS, OPERATIONS, Content, OperationKind
+from bus_kv.protocol.operations import OPERATIONS, Content, OperationKind
 from tests.support.cluster import cluster_on, unique, until
 from tests.support.replicas import NO_DETECTION
 
@@ -28,7 +29,10 @@ if TYPE_CHECKING:
     from tests.support.cluster import Cluster, Reply
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-each_verb = pytest.mark.parametrize("row", KEY_VERBS.values(), ids=KEY_VERBS)
+VERBS = [row for row in OPERATIONS if row.arguments]
+each_verb = pytest.mark.parametrize("row", VERBS, ids=lambda row: "-".join([row.name, *row.options[:1]]))
+OPTIONS = {"previous": True, "minimum": 0}
+"""A value for the first option of each variant."""
 
 HOUR_MS = 3_600_000
 DEFAULT_TTL_MS, STORED_TTL_MS, GIVEN_TTL_MS = 2 * HOUR_MS, 4 * HOUR_MS, 6 * HOUR_MS
@@ -96,6 +100,7 @@ async def new_key(
     assert row.arguments
     required = {field.name for field in fields_of(row.arguments) if field.required}
     fields: dict[str, Any] = {"key": unique(prefix)[-KEY_BYTES_MAX:], **({row.operand: operand} if row.operand else {})}
+    fields |= {name: OPTIONS[name] for name in row.options[:1]}
     if "ttl_ms" in row.arguments.__struct_fields__ and (keyspace != "timed" or row.effect == "refresh"):
         fields["ttl_ms"] = GIVEN_TTL_MS
     elif "ttl_ms" in required:
@@ -112,7 +117,8 @@ async def new_key(
 
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: row.name)
 async def test_a_client_can_send_only_what_the_row_allows(shared: Cluster, row: OperationKind) -> None:
-    assert [other for other in OPERATIONS if other.number == row.number or other.name == row.name] == [row]
+    namesakes = [other for other in OPERATIONS if (other.name, bool(other.options)) == (row.name, bool(row.options))]
+    assert namesakes == [other for other in OPERATIONS if other.number == row.number] == [row]
     reply = await shared.bus.final("batch", ops=[{"op": row.name}])
     assert ("needs a key" if row.arguments else "must be a map with an op") in reply.message
     batch = Batch(bytes([row.number]), [b""], client="c", numbers=[1]).encode()
@@ -129,7 +135,9 @@ async def test_both_codecs_have_the_same_effect_alone_and_in_a_batch(shared: Clu
         for key, result in zip(keys, results, strict=True):
             assert await key.read() == key.after
             assert result["found"]
-            if key.after and (row.effect == "read" or (row.command and row.command.returns_value)):
+            assert result.get("previous") == ({"cbor": b"7", "json": "7"}[codec] if row.returns == "previous" else None)
+            if key.after and (row.effect == "read" or row.returns == "value"):
+                assert result["expires_at"] == (await key.ask("get"))["expires_at"]
                 assert result["value"] == (key.after.value if codec == "cbor" else key.after.value.decode())
             else:
                 assert "value" not in result
@@ -145,7 +153,7 @@ async def test_no_key_escapes_the_default_ttl(shared: Cluster, row: OperationKin
 
 
 async def test_a_full_keyspace_refuses_exactly_the_operations_that_grow_it(shared: Cluster) -> None:
-    cases = product(KEY_VERBS.values(), ("1", "35"))
+    cases = product(VERBS, ("1", "35"))
     keys = [await new_key(shared, row, "full", operand=operand) for row, operand in cases]
     async with shared.client() as db:
         await db.put("large", bytes(2000), keyspace="full")
@@ -175,10 +183,12 @@ async def test_a_repeat_has_the_first_result_and_no_effect(shared: Cluster, row:
 @each_verb
 async def test_the_largest_values_fit_or_are_refused(shared: Cluster, row: OperationKind) -> None:
     for digit, size in (("1", VALUE_BYTES_MAX), ("9", VALUE_BYTES_MAX), ("9", 1)):
-        key = await new_key(shared, row, prefix="a" * KEY_BYTES_MAX, value=digit * size, operand=digit * size)
+        operand = digit * min(size, VALUE_BYTES_MAX - 10 * bool(row.command and row.options))  # they follow it
+        key = await new_key(shared, row, prefix="a" * KEY_BYTES_MAX, value=digit * size, operand=operand)
         new_size = len(key.after.value) if key.after else 0
         assert not row.command or new_size <= row.command.result_bytes_max(size, size if row.operand else 0)
-        expected = ("PRECONDITION_FAILED", key.before) if new_size > VALUE_BYTES_MAX else (None, key.after)
+        logged_size = new_size + (size if row.returns == "previous" else 0)
+        expected = ("PRECONDITION_FAILED", key.before) if logged_size > VALUE_BYTES_MAX else (None, key.after)
         assert ((await key.send(codec="cbor")).code, await key.read()) == expected
 
 
@@ -225,7 +235,7 @@ async def test_a_watch_and_the_history_show_the_result_of_a_write(shared: Cluste
 
 
 async def test_a_full_and_an_incremental_backup_have_the_results(shared: Cluster, tmp_path: Path) -> None:
-    early, late = [[await new_key(shared, row, "saved") for row in KEY_VERBS.values()] for _ in range(2)]
+    early, late = [[await new_key(shared, row, "saved") for row in VERBS] for _ in range(2)]
     for keys in (early, late):
         await asyncio.gather(*[key.send() for key in keys])
         backup = await shared.command("backup", str(tmp_path), "--keyspace", "saved")
@@ -235,3 +245,156 @@ async def test_a_full_and_an_incremental_backup_have_the_results(shared: Cluster
     for key in early + late:
         key.keyspace = "restored"
         assert await key.read() == key.after, key.op
+
+
+# ---- what the rows do not show ----
+
+
+async def test_a_bound_holds_for_many_callers_and_tells_them_when_it_ends(shared: Cluster) -> None:
+    key = unique("a")
+    async with shared.client() as db:
+        calls = [db.incr(key, maximum=10, ttl_ms=HOUR_MS) for _ in range(15)]
+        plain = [shared.bus.final("incr", key=key, maximum=10, ttl_ms=HOUR_MS) for _ in range(15)]
+        outcomes = await asyncio.gather(*calls, *plain, return_exceptions=True)
+        entry = await db.get(key)
+    bodies: list[Any] = [{"value": o.text, "expires_at": o.expires_at} if isinstance(o, Count) else o for o in outcomes]
+    bodies = [o.to_body() if isinstance(o, BusKVError) else getattr(o, "fields", o) for o in bodies]
+    assert sorted([int(body["value"]) for body in bodies if "value" in body]) == [*range(1, 11)]
+    assert [body["reason"] for body in bodies if "code" in body] == ["bounds"] * 20
+    assert ({body["expires_at"] for body in bodies}, entry.text) == ({entry.expires_at}, "10")
+
+
+async def test_if_exists_does_not_bring_an_expired_counter_back(shared: Cluster) -> None:
+    key, id = unique("a"), f"{unique('client')}:1"
+    async with shared.client() as db:
+        await db.put(key, "5", expires_at=1)
+
+        async def has_expired() -> bool:
+            return not await db.get(key)
+
+        await until(has_expired)
+        for _ in range(2):
+            with pytest.raises(PreconditionFailed) as refusal:
+                await db.incr(key, if_exists=True, request_id=id)
+            assert refusal.value.detail == {"reason": "absent"}
+            assert (await db.put(key, "1")).version
+
+
+@pytest.mark.parametrize("prefix", ["b", "z"], ids=["one group", "two groups"])
+async def test_a_transaction_returns_previous_values_and_respects_bounds(shared: Cluster, prefix: str) -> None:
+    order, stock = unique("a"), unique(prefix)
+    ops = [
+        {"op": "put", "key": order, "value": "new", "previous": True},
+        {"op": "incr", "key": stock, "by": -1, "minimum": 0},
+    ]
+    async with shared.client() as db:
+        await db.put_many({order: "old", stock: "1"})
+        written, counted = await db.batch(ops, atomic=True)
+        assert (written["previous"], counted["value"]) == (b"old", b"0")
+        await db.put(order, "kept")
+        assert [result["code"] for result in await db.batch(ops, atomic=True)] == ["PRECONDITION_FAILED"] * 2
+        assert [entry.text for entry in await db.get_many([order, stock])] == ["kept", "0"]
+
+
+async def test_each_value_is_returned_to_exactly_one_caller(shared: Cluster) -> None:
+    """The values fill several log entries, and plain callers share their batches with an incr."""
+    key, values = unique("a"), [b"%03d" % n * 20_000 for n in range(60)]
+    async with shared.client() as db:
+        own = asyncio.gather(*[db.put(key, value, previous=True) for value in values[:30]])
+        plain = [shared.bus.ok("put", key=key, value=value.decode(), previous=True) for value in values[30:]]
+        counted, *replies = await asyncio.gather(shared.bus.ok("incr", key=unique("a")), *plain)
+        returned = [receipt.previous for receipt in await own]
+        returned += [reply["previous"].encode() if reply["found"] else None for reply in replies]
+        returned.append((await db.delete(key, previous=True)).previous)
+    assert (counted["value"], returned.count(None), sorted(filter(None, returned))) == ("1", 1, values)
+
+
+async def test_a_previous_value_has_the_form_of_a_value(shared: Cluster) -> None:
+    key = unique("a")
+    async with shared.client() as db:
+        numbers = db.keyspace("default", type=list[int])
+        await numbers.put(key, [1])
+        assert (await numbers.put(key, [2], previous=True, request_id=db.new_request_id())).previous == [1]
+        assert (await shared.bus.ok("put", key=key, value_b64="/w==", previous=True, json=True))["previous_json"] == [2]
+        receipt = await numbers.put(key, [3], previous=True)
+        with pytest.raises(ValueMismatch):
+            _ = receipt.previous
+        assert (await numbers.delete(key, previous=True)).previous == [3]
+
+
+async def test_a_cancel_does_not_call_the_previous_value_the_new_one(shared: Cluster) -> None:
+    key, id = unique("a"), f"{unique('client')}:1"
+    await shared.bus.ok("put", key=key, value="old")
+    await shared.bus.ok("put", key=key, value="new", previous=True, request_id=id)
+    reply = await shared.bus.ok("cancel", key=key, request_id=id)
+    assert (reply["state"], reply.get("value")) == ("done", None)
+
+
+async def test_put_many_if_absent_leaves_existing_keys_alone(shared: Cluster, tmp_path: Path) -> None:
+    keys = [unique(prefix) for prefix in "aazz"]
+    async with shared.client() as db:
+        shards = [receipt.shard for receipt in await db.put_many(dict.fromkeys(keys[::2], "old"))]
+        receipts = await db.put_many(dict.fromkeys(keys[:3], "new"), if_absent=True)
+        assert [(receipt.found, bool(receipt.version)) for receipt in receipts] == [
+            (True, False),
+            (False, True),
+            (True, False),
+        ]
+        assert [receipt.shard for receipt in receipts[::2]] == shards
+        (file := tmp_path / "rows.csv").write_text("key,value\n" + "".join([f"{key},loaded\n" for key in keys]))
+        assert b"3 keys existed" in (await shared.command("load", str(file), "--if-absent")).out
+        assert [entry.text for entry in await db.get_many(keys)] == ["old", "new", "old", "loaded"]
+
+
+@pytest.mark.parametrize("policy", ["range", "hash"])
+async def test_a_clear_reaches_every_group_although_the_first_keeps_getting_keys(shared: Cluster, policy: str) -> None:
+    name, keys = unique("cleared"), [f"{letter}{n}" for letter in "amz" for n in range(1100)]
+    async with shared.client() as db:
+        layout: dict[str, Any] = {"split_at": ["g", "t"]} if policy == "range" else {"shards": 3}
+        created = await db.create_keyspace(name, policy=policy, group="g1", **layout)
+        await db.move_shard(created.shards[1], group="g2")
+        receipts = await db.put_many(dict.fromkeys(keys, ""), keyspace=name)
+        busy = next(key for key, receipt in zip(keys, receipts, strict=True) if receipt.shard == created.shards[0])
+        await db.put(other := unique("a"), "")
+
+        op, requests = {"op": "clear", "confirm": name}, 1
+        while (page := (await shared.bus.ok("batch", keyspace=name, ops=[op]))["results"][0])["more"]:
+            op, requests = op | ({"cursor": page["cursor"]} if "cursor" in page else {}), requests + 1
+            await db.put(busy, "", keyspace=name)
+            assert requests < 10
+        assert {entry.key.decode() async for entry in db.scan(keyspace=name)} <= {busy}
+        assert await db.get(other)
+
+        await db.put_many(dict.fromkeys(keys, ""), keyspace=name)
+        assert (await db.keyspace(name).clear(), await db.count(keyspace=name)) == (len(keys), 0)
+
+
+async def test_a_mistake_clears_nothing(shared: Cluster) -> None:
+    await shared.bus.ok("put", key=(key := unique("a")), value="1")
+    for op in ({"op": "clear"}, {"op": "clear", "confirm": "timed"}, {"op": "delete_prefix", "prefix": ""}):
+        assert (await shared.bus.final("batch", ops=[op])).code == "MALFORMED_REQUEST"
+    async with shared.client() as db:
+        with pytest.raises(TypeError, match="keyspace"):
+            await db.clear()  # type: ignore[call-arg]
+    unconfirmed = await shared.command("clear", "default")
+    assert (unconfirmed.code, "nothing was changed" in unconfirmed.err) == (1, True)
+    assert (await shared.bus.ok("get", key=key))["found"]
+
+
+async def test_the_command_line_has_the_options(shared: Cluster) -> None:
+    async def run(*arguments: str) -> tuple[int, bytes]:
+        result = await shared.command(*arguments, "--keyspace", name)
+        return result.code, result.out
+
+    async with shared.client() as db:
+        await db.create_keyspace(name := unique("shell"))
+        await db.put_many({"a": "old", "n": "1"}, keyspace=name)
+    results = await asyncio.gather(
+        run("put", "a", "new", "--previous"),
+        run("incr", "n", "--maximum", "1"),
+        run("incr", "n", "--by", "-2", "--minimum", "0"),
+        run("incr", "absent", "--if-exists"),
+    )
+    assert [*results] == [(0, b"old"), (1, b""), (1, b""), (1, b"")]
+    assert await run("delete", "a", "--previous") == (0, b"new")
+    assert (await shared.command("clear", name, "--yes")).out == b"keys deleted: 1\n"

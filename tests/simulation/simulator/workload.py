@@ -12,7 +12,7 @@ from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed, fro
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.operations import KINDS
+from bus_kv.protocol.operations import KINDS, VARIANTS
 from bus_kv.routing.atomic import FIRST_INDEX
 from bus_kv.routing.strategies import STRATEGIES
 from tests.chaos import history
@@ -78,6 +78,10 @@ class Call(history.Call):
     @property
     def verb(self) -> str:
         return "purge" if self.is_purge else str(self.kind)
+
+    @property
+    def wire_kind(self) -> int:
+        return VARIANTS[self.verb].number if self.wants_previous else KINDS[self.verb]
 
     @property
     def argument(self) -> bytes | None:
@@ -217,6 +221,8 @@ class Workload:
             call.if_absent = self._random.random() < 0.2
         if call.is_write and not call.if_absent and self._random.random() < 0.2:
             call.if_version = self._seen.get((keyspace, key))
+        if call.verb in ("put", "delete") and not self._cluster.shape.knobs.starts_in_oldest_format:
+            call.wants_previous = len(self._history) % 3 == 0
         if call.kind is not Kind.PUT:
             call.keyspace = keyspace
             self._history.append(call)
@@ -237,7 +243,7 @@ class Workload:
             self._session.get(call.key, call, now_ns, consistency=level, keyspace=call.keyspace)
         else:
             self._session.write(
-                KINDS[call.verb],
+                call.wire_kind,
                 call.key,
                 call.argument,
                 call,
@@ -342,7 +348,7 @@ class Workload:
         self._note_overtaken([call])
         client, _, number = fields["request_id"].partition(":")
         values: list[bytes | None] = [] if call.argument is None else [call.argument]
-        kinds = bytes([KINDS[call.verb]])
+        kinds = bytes([call.wire_kind])
         batch = b.Batch(kinds, [call.key], values, client, [int(number)])
         if call.if_absent or call.if_version:
             batch.conditions = {0: call.if_version}
@@ -358,6 +364,8 @@ class Workload:
             fields["value"] = call.value
             if call.if_absent:
                 fields["if_absent"] = True
+        if call.wants_previous:
+            fields["previous"] = True
         if call.kind is Kind.TOUCH:
             fields["ttl_ms"] = None
         if call.kind in (Kind.PUT, Kind.TOUCH) and self._random.random() < 0.3:
@@ -515,7 +523,7 @@ class Workload:
         call.outcome, call.version, call.read = (Outcome.DONE, version and tuple(version), reply.get("value"))
         is_known = version is not None or not call.is_atomic
         if call.is_write:
-            call.found = found if is_known else None
+            call.found, call.previous = found if is_known else None, reply.get("previous")
         if not is_known and (found or call.kind in (Kind.PUT, Kind.INCR)):
             call.outcome, call.is_remote = Outcome.UNKNOWN, call.kind is Kind.PUT
             if call.kind is Kind.INCR and not found:
@@ -565,6 +573,7 @@ class Workload:
             case Receipt():
                 call.outcome, call.version, call.found = (Outcome.DONE, outcome.version, outcome.found)
                 call.read = outcome.text.encode() if isinstance(outcome, Count) else None
+                call.previous = outcome.previous
                 self._query_receipt_later(call, outcome)
             case dict():
                 self._record_reply(call, outcome)

@@ -67,7 +67,7 @@ async def handles(db: bus_kv.Client, whole: bus_kv.Transaction) -> None:
     assert_type([past.value async for past in orders.history("a")], list[Order | None])
     assert_type([change.value async for change in await orders.watch("a")], list[Order | None])
     assert_type(await orders.update("a", lambda order: order or Order("tea")), Order)
-    assert_type(await orders.delete("a"), bus_kv.Receipt)
+    assert_type((await orders.delete("a", previous=True)).previous, Order | None)
     assert_type((await orders.within(whole).get("a")).value, Order | None)
     async with orders.transaction() as tx, orders.mirror() as mirror:
         assert_type((await tx.get("a")).value, Order | None)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.batch import ABSENT, CREATED, DELETED, PUT, REFUSED, REPEATED, REPLACED, Batch, digests
-from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.logged import LoggedBatch, Returned
 from nodes.kv import dedup
 from nodes.kv.dedup import DedupWindow, DiskRuns, Run
 from tests.simulation.simulator.state import stored_runs
@@ -247,8 +247,11 @@ def test_a_client_that_has_left_memory_needs_the_disk_until_its_highest_number_i
 
 @pytest.mark.parametrize("excess", [0, 1])
 def test_returned_values_count_towards_the_limit_of_memory(monkeypatch: pytest.MonkeyPatch, excess: int) -> None:
-    monkeypatch.setattr(dedup, "WINDOW_BYTES_MAX", dedup.RESULT_BYTES + dedup.NUMBER_BYTES + dedup.SINGLE_BYTES + 9)
+    overhead = dedup.RESULT_BYTES + dedup.NUMBER_BYTES + dedup.SINGLE_BYTES + dedup.RETURNED_BYTES
+    monkeypatch.setattr(dedup, "WINDOW_BYTES_MAX", overhead + 9)
     window, batch = DedupWindow(KNOBS, (), 0), make_column([("a", 1)])
-    window.add(batch.clients, Run([1], (), bytes([CREATED]), digests(batch), 1, 1, 0, {0: b"1" * (9 + excess)}))
+    window.add(
+        batch.clients, Run([1], (), bytes([CREATED]), digests(batch), 1, 1, 0, {0: Returned(b"1" * (9 + excess))})
+    )
     window.evict_flushed(1)
     assert len(window.cold(batch)) == excess

@@ -11,6 +11,7 @@ from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import INCR, Batch
 from bus_kv.protocol.messages.watch import KeyChanges
+from bus_kv.protocol.operations import VARIANTS
 from bus_kv.protocol.watch import Read, Subrange
 from nodes.kv.changes import Changes
 from nodes.kv.request import Request
@@ -38,12 +39,14 @@ def test_a_purge_of_an_absent_key_has_a_version_and_changes_no_count() -> None:
 
 
 @pytest.mark.parametrize(("purged", "value"), [(b"counter", None), (b"other", b"1")])
-def test_a_repeated_incr_returns_its_sum_unless_that_was_purged(purged: bytes, value: bytes | None) -> None:
+@pytest.mark.parametrize("repeated", [0, 1], ids=["sum", "previous"])
+def test_a_repeat_returns_its_value_unless_that_was_purged(purged: bytes, value: bytes | None, repeated: int) -> None:
     alone, replies = OnDisk({}), list[Any]()
-    for batch in (incr(b"counter", 1), incr(b"counter", 2), purge(purged)):
+    delete = Batch(bytes([VARIANTS["delete"].number]), [b"counter"], client="c", numbers=[2])
+    for batch in (batches := [incr(b"counter", 1), delete, purge(purged)]):
         alone.do(batch)
     alone.commit()
-    repeat = Request(incr(b"counter", 1), b"", 1, 2**62, calling(replies.append))
+    repeat = Request(batches[repeated], b"", 1, 2**62, calling(replies.append))
     alone.store.execute(repeat, lambda reply, _: replies.append(reply))
     assert [query for query in alone.answer_all() if isinstance(query, KeptVersions)]
     (reply,) = replies

@@ -63,7 +63,8 @@ class Side(Alone):
         """Send a delete_prefix for the group's keys, always with the same request id."""
         page = self.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
         request = DeletePrefixRequest("default", None, start=WHOLE[0], end=WHOLE[1], request_id=("c", 9))
-        return delete_prefix_result(request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"]))
+        before, reply = self.log.last, self.do(delete_prefix_batch(request, page), handed)
+        return delete_prefix_result(request, reply, bool(page["items"]), before)
 
 
 @pytest.fixture
@@ -157,6 +158,18 @@ def test_a_delete_prefix_leaves_gained_keys_to_the_next_request(sides: tuple[Sid
     donor.put(Z, b"written later")
     move(donor, recipient, UPPER)
     assert (recipient.erase(UPPER).get("skipped"), recipient.get(Z)) == (True, b"written later")
+
+
+def test_a_repeat_that_had_deleted_keys_also_reports_the_gained_ones(sides: tuple[Side, Side]) -> None:
+    """Otherwise its caller would take the first result for the end, and the gained key would survive."""
+    first, second = sides
+    for key in (A, Z):
+        first.put(key, b"1")
+    move(first, second, UPPER)
+    assert "skipped" not in first.erase(LOWER)
+    move(second, first, UPPER)
+    repeat = first.erase(WHOLE)
+    assert (repeat["deleted"], repeat.get("skipped"), first.get(Z)) == (1, True, b"1")
 
 
 def test_a_delete_prefix_with_a_map_from_before_the_move_is_refused(sides: tuple[Side, Side]) -> None:
