@@ -119,7 +119,7 @@ def test_each_operation_sees_the_earlier_ones_of_its_batch() -> None:
     reply = Primary().do(batch)
     assert results(reply) == [b.CREATED, b.REFRESHED, b.FOUND, b.REPLACED, b.FOUND, b.DELETED, b.MISSING]
     assert reply.versions() == [(3, 1), (3, 1), (3, 1), (3, 2), (3, 2), (3, 3), None]
-    assert (reply.values, reply.expires_at) == ([None, None, b"1", b"3", b"3", None, None], {2: 1070, 4: 1070})
+    assert (reply.values, reply.expires_at) == ([None, None, b"1", b"3", b"3", None, None], {2: 1070, 3: 1070, 4: 1070})
 
 
 def test_puts_and_refreshes_in_bulk_have_the_same_results_as_one_by_one() -> None:
@@ -148,7 +148,7 @@ def test_a_counter_keeps_its_expiry_within_the_largest_ttl(ttl_ms: int, now_ms: 
     primary = Primary()
     primary.do(request(1, op("incr", "a", b"1", ttl_ms)))
     primary.time_ms = now_ms
-    assert primary.do(request(2, op("incr", "a", b"1"), op("get"))).expires_at == {1: expires_ms}
+    assert primary.do(request(2, op("incr", "a", b"1"), op("get"))).expires_at == {0: expires_ms, 1: expires_ms}
 
 
 def test_a_command_may_fill_the_largest_value_but_not_exceed_it() -> None:
