@@ -6,8 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import cbor2
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import (
@@ -60,10 +63,24 @@ class LoggedBatch:
     """Whether its records keep `time_ms`. It is logged so that all replicas agree, whatever maps they have."""
 
 
+class InHistory(Struct, frozen=True):
+    """Stands for a returned value that only the oplog has. A table with large rows would exhaust DuckDB's memory."""
+
+    length: int
+    checksum: int
+
+    @classmethod
+    def of(cls, value: bytes) -> InHistory:
+        return cls(len(value), crc32(value))
+
+    def __len__(self) -> int:
+        return self.length
+
+
 class Returned(NamedTuple):
     """The value in the reply to a write. A repeat returns it again (R6)."""
 
-    value: bytes
+    value: bytes | InHistory
     expires_at: int | None = None
     is_previous: bool = False
 
@@ -80,13 +97,28 @@ def returned_values(logged: LoggedBatch) -> dict[int, Returned]:
     return returned
 
 
-def encode_returned(returned: Mapping[int, Returned], has_times: bool) -> bytes:
-    """Return the form on disk. Format 2, which has no times, has a place only for the value."""
-    return encode_cbor({i: [*each] if has_times else each.value for i, each in returned.items()})
+def encode_returned(returned: Mapping[int, Returned], has_times: bool, room: int, short: int = 32) -> bytes:
+    """Return the form on disk. Beyond `room` bytes, it keeps only values of up to `short` bytes.
+
+    Format 2, which has no times, has a place only for whole values.
+    """
+    if not has_times:
+        return encode_cbor({i: each.value for i, each in returned.items()})
+    stored = {}
+    for i, (value, expires_at, is_previous) in returned.items():
+        assert isinstance(value, bytes), "the log has whole values"
+        is_kept = len(value) <= max(room, short)
+        room -= len(value) * is_kept
+        stored[i] = [value if is_kept else astuple(InHistory.of(value)), expires_at, is_previous]
+    return encode_cbor(stored)
 
 
 def decode_returned(encoded: bytes) -> dict[int, Returned]:
-    return {i: Returned(each) if type(each) is bytes else Returned(*each) for i, each in cbor2.loads(encoded).items()}
+    returned = {}
+    for i, each in cbor2.loads(encoded).items():
+        value, *rest = [each] if type(each) is bytes else each
+        returned[i] = Returned(value if type(value) is bytes else InHistory(*value), *rest)
+    return returned
 
 
 def logged_refreshes(batches: Iterable[LoggedBatch]) -> dict[bytes, int]:

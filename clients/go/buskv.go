@@ -506,6 +506,9 @@ type message struct {
 
 // do executes one operation. It repeats it alone if the mistake may be another caller's (J5).
 func (kv *KeyValue) do(ctx context.Context, op Op) *reply {
+	if op.Option["previous"] == true { // the values of other callers could fill the reply
+		return kv.call(ctx, op.Verb, nil, op)[0]
+	}
 	if r := kv.call(ctx, "", nil, op)[0]; !slices.Contains(invalid, r.Code) {
 		return r
 	}

@@ -391,7 +391,8 @@ export class KV {
 
   /** Executes one operation. Repeats it alone if the mistake may be another caller's (J5). */
   async #do(op: Op, opts?: CallOptions): Promise<Fields> {
-    const results = await this.#call("", {}, [op], opts);
+    // The previous values of other callers could fill a shared reply.
+    const results = await this.#call("previous" in op && op.previous ? op.op : "", {}, [op], opts);
     const isInvalid = INVALID.includes(results[0].code);
     return checked(isInvalid ? await this.#call(op.op, {}, [op], opts) : results);
   }

@@ -82,6 +82,11 @@ class FirstResult(NamedTuple):
     def returned(self) -> Returned | None:
         return self.run.returned.get(self.at)
 
+    def returning(self, value: bytes | None) -> FirstResult:
+        """Return this result with another value, or with None as one whose value is lost."""
+        returned = {} if value is None else {self.at: self.run.returned[self.at]._replace(value=value)}
+        return FirstResult(self.run._replace(returned=returned), self.at)
+
     @property
     def seq(self) -> int:
         """The operation's seq. If it changed no key, this is the seq of the next change."""

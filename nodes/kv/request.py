@@ -94,6 +94,8 @@ class Request(Struct):
     """Whether the read has already waited for log time to pass the expiry of a record."""
     unpurged: dict[Version, bool] | None = None
     """Once the disk was asked: whether each doubtful stored result may be returned (`Purges.doubtful`)."""
+    recalled: dict[Version, bytes | None] | None = None
+    """Once the history was asked: the result of `Recall`."""
     is_answered: bool = False
 
     @classmethod

@@ -61,6 +61,7 @@ from nodes.kv.ownership import (
 )
 from nodes.kv.purges import Purges
 from nodes.kv.read import Loader, get_reply, values_needed
+from nodes.kv.recall import Recall, Recalled, in_history
 from nodes.kv.recent import Recent
 from nodes.kv.refresh import ExpiriesAtCuts
 from nodes.kv.request import Request
@@ -177,6 +178,7 @@ class Store:
         self.blocked_reads = BlockedReads(self.locks, knobs.calls_max)
         self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
         self.loader = Loader(group, self.table, query_disk)
+        self._recall = Recall(group, query_disk)
         self.indexer = Indexer(group, self.table, self.ranges, self.flusher, knobs, query_disk, clock)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
         self._trimmed_at = (0, 0)
@@ -303,11 +305,8 @@ class Store:
             self._load_records(_Parked(request, on_reply, batch, len(raw), disk), records, cold)
             return
         seen = self._dedup.seen(batch, disk)
-        if seen and (doubtful := self.purges.doubtful(seen, records)):
-            if request.unpurged is None:
-                self._load_kept(_Parked(request, on_reply, batch, len(raw), disk), doubtful)
-                return
-            seen |= {i: _without_value(seen[i]) for i, v in doubtful.items() if not request.unpurged.get(v, True)}
+        if seen and not self._settle_returned(_Parked(request, on_reply, batch, len(raw), disk), seen, records):
+            return
         self.operations += len(records)
         self.key_sample.add(batch.keys)
         records = self._expire_before(batch.keys, records)
@@ -616,6 +615,33 @@ class Store:
             resume, unlisted = partial(self._resume, parked), self._dedup.unlisted(parked.batch)
             self.loader.load_requests(parked.batch, unlisted, resume, lambda: parked in self._parked)
 
+    def _settle_returned(self, parked: _Parked, seen: dict[int, FirstResult | None], records: list[Any]) -> bool:
+        """Drop purged values from `seen`, and add those that the history has. Return False if that needs the disk."""
+        request, keys = parked.request, parked.batch.keys
+        if doubtful := self.purges.doubtful(seen, records):
+            if request.unpurged is None:
+                self._load_kept(parked, doubtful)
+                return False
+            purged = [i for i, version in doubtful.items() if not request.unpurged.get(version, True)]
+            seen |= {i: first.returning(None) for i in purged if (first := seen[i])}
+        wanted = in_history(seen, len(keys), self.sizes.entry)
+        if wanted and request.recalled is None:
+
+            def on_recalled(values: Recalled | Failed) -> None:
+                request.recalled = None if isinstance(values, Failed) else values
+                self._resume(parked, values.reason if isinstance(values, Failed) else None)
+
+            if self._try_park(parked):
+                self._recall.load(
+                    [keys[i] for i in wanted], [*wanted.values()], on_recalled, lambda: parked in self._parked
+                )
+            return False
+        recalled = request.recalled or {}
+        seen |= {
+            i: first.returning(recalled[first.version]) for i, first in wanted.items() if first.version in recalled
+        }
+        return True
+
     def _load_kept(self, parked: _Parked, doubtful: dict[int, b.Version]) -> None:
         """Park a repeat until the oplog has shown which of these first results are not purged."""
         request, query = parked.request, KeptVersions(self.group, [*doubtful.values()])
@@ -779,10 +805,6 @@ class Store:
             self._detached_ranges[flush.mark.handed.detached_name] = flushed.detached
         else:
             self._dedup.add_stored(flushed.clients, self._time_ms)
-
-
-def _without_value(first: FirstResult | None) -> FirstResult | None:
-    return first and FirstResult(first.run._replace(returned={}), first.at)
 
 
 def _decode_record(record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:

@@ -29,7 +29,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import KEY_BYTES_MAX, TTL_MS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
-from bus_kv.protocol.logged import LoggedBatch, Returned, applied_count
+from bus_kv.protocol.logged import InHistory, LoggedBatch, Returned, applied_count
 from bus_kv.protocol.operations import (
     COMMANDS,
     PLAIN_KINDS,
@@ -179,6 +179,8 @@ class Evaluator:
         self.found: dict[int, Known] = {}
         self.returned: dict[int, Returned] = {}
         """Values that writes and transaction steps return."""
+        self._beyond_reply: set[int] = set()
+        """The operations whose previous value does not fit into the reply to their request."""
         self._log_room = sizes.batch - b.ENVELOPE_BYTES
         self._reply_room = sizes.entry - b.RESULT_BYTES * count
 
@@ -207,7 +209,7 @@ class Evaluator:
         replacement = self.batch if is_partial or self.batch is not self._original else None
         if self.batch is not self._original:
             new = {i: each for i, each in self.returned.items() if self.logged[i] in b.APPLIED}
-            previous = {i: each.value for i, each in new.items() if each.is_previous}
+            previous = {i: each.value for i, each in new.items() if each.is_previous and type(each.value) is bytes}
             replacement = replace(self.batch, kinds=batch.kinds.translate(PLAIN_KINDS), previous=previous)
         return Evaluation(self.writes, bytes(self.logged), added, self._reply(), replacement)
 
@@ -359,6 +361,10 @@ class Evaluator:
 
     def _return_previous(self, i: int, record: Known) -> None:
         """Raises PreconditionFailed unless one log entry holds both values. A repeat needs the previous one (R6)."""
+        if i in self._beyond_reply:
+            raise PreconditionFailed(
+                "earlier values fill the reply; nothing was written, so send it in another request"
+            )
         previous = record[VALUE]
         assert isinstance(previous, bytes), "`_reserve_room` skips values that were not read"
         if len(previous) + len(self.batch.values[i] or b"") > self._sizes.value:
@@ -372,11 +378,17 @@ class Evaluator:
         """Reserve space for the operation's value in the log record and in the reply. Return whether it fits."""
         if i in self.seen:
             first = self.seen[i]
-            returned_bytes = len(first.returned.value) if first and first.returned else 0
+            value = first.returned.value if first and first.returned else b""
+            if type(value) is InHistory and not self.batch.indexes:  # it is read when the router sends it again
+                return False
+            returned_bytes = len(value) if type(value) is bytes else 0
         else:
             key, argument = self.batch.keys[i], self.batch.values[i] or b""
             record = self._latest(key) if kind in READS_VALUE else None
             size, present = len(argument), 0 if record is None else len(record[VALUE])
+            if kind in RETURNS_PREVIOUS and self.batch.indexes and present - b.RESULT_VALUE_BYTES > self._reply_room:
+                self._beyond_reply.add(i)  # a repeat of the request would have no more room, so this is a refusal
+                record, present = None, 0
             if kind in READS_VALUE:  # a result above the limit is refused, and a refused command keeps its argument
                 bound = COMMANDS[kind].result_bytes_max(present, size) if kind in COMMANDS else present + size
                 size = max(size, min(bound, self._sizes.value))
@@ -515,6 +527,7 @@ class Evaluator:
     def _repeat(self, i: int, digest: bytes) -> None:
         """Give a repeated operation its first result. A late ABORT gets the result of the operation that it missed."""
         batch, first, is_abort = self.batch, self.seen[i], self.batch.kinds[i] == b.ABORT
+        returned = first.returned if first and first.returned and type(first.returned.value) is bytes else None
         if first is None:
             id = batch.request_id(i)
             message = f"request {id} is older than the dedup window; read the key to learn its outcome"
@@ -529,15 +542,13 @@ class Evaluator:
             if first.outcome in _REASONS:
                 refusal.detail["reason"] = _REASONS[first.outcome]
             self._fail([i], self._with_expiry(i, refusal))
-        elif first.returned is None and _has_returned(batch.kinds[i], first.outcome):
-            message = "the request was applied, but its result may have been purged since; read the key"
+        elif returned is None and _has_returned(batch.kinds[i], first.outcome):
+            message = "the request was applied, but its result is purged or no longer stored; read the key"
             self._fail([i], OutcomeUnknown(message, retriable=False))
         elif first.outcome in b.APPLIED:
             self._set_result(i, first.version, first.outcome)
-            if first.returned is not None and not (
-                is_abort and first.returned.is_previous
-            ):  # it would seem the new one
-                self.returned[i] = first.returned
+            if returned is not None and not (is_abort and returned.is_previous):  # it would seem the new value
+                self.returned[i] = returned
         elif first.outcome == b.REFRESHED:  # the digest covers the condition
             self._set_result(i, batch.conditions.get(i) or (self.epoch, 0), b.REFRESHED)
         elif first.outcome == b.FOUND and not is_abort:

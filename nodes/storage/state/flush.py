@@ -608,7 +608,7 @@ def _requests(batches: Sequence[LoggedBatch]) -> Any:
                     logged.epoch,
                     logged.first,
                     logged.time_ms,
-                    encode_returned(returned, logged.has_times) if returned else None,
+                    encode_returned(returned, logged.has_times, INLINE_BYTES_MAX) if returned else None,
                 )
             )
     gathered = _pieces(batches, lambda logged: len(logged.batch.clients))
@@ -639,7 +639,7 @@ def _single_requests(batches: list[LoggedBatch]) -> Any:
             seqs += [min(seq, end - 1) for seq in firsts]
         told += [None] * count
         for i, value in returned_values(logged).items():
-            told[i - count] = encode_returned({0: value}, logged.has_times)
+            told[i - count] = encode_returned({0: value}, logged.has_times, INLINE_BYTES_MAX)
     outcomes = b"".join([logged.outcomes for logged in batches])
     digests = b"".join([logged.digests for logged in batches])
     number, nulls = _array(numbers, pa.uint64()), pa.nulls(len(numbers), pa.binary())

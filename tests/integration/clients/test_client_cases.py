@@ -39,6 +39,7 @@ LARGE = (
     "a value may be almost as large as a message",
     "shared messages stay below the size limit",
     "concurrent gets may exceed one reply",
+    "concurrent previous values may exceed one reply",
 )
 
 

@@ -309,6 +309,17 @@ async def test_each_value_is_returned_to_exactly_one_caller(shared: Cluster) -> 
     assert (counted["value"], returned.count(None), sorted(filter(None, returned))) == ("1", 1, values)
 
 
+async def test_a_batch_deletes_no_key_whose_value_it_cannot_return(shared: Cluster) -> None:
+    values = {unique("a"): bytes(size) for size in (600_000, 600_000, 10)}
+    async with shared.client() as db:
+        await db.put_many(values)
+        for _ in range(2):
+            ops = [{"op": "delete", "key": key, "previous": True} for key in values]
+            results = await db.batch(ops, request_id=f"{min(values)}:1")
+            assert [r.get("code") or len(r["previous"]) for r in results] == [600_000, "PRECONDITION_FAILED", 10]
+        assert [entry.found for entry in await db.get_many(values)] == [False, True, False]
+
+
 async def test_a_previous_value_has_the_form_of_a_value(shared: Cluster) -> None:
     key = unique("a")
     async with shared.client() as db:

@@ -144,6 +144,28 @@ async def test_gathered_writes_of_many_clients_are_known_to_the_next_primary(nat
         assert (await cluster.until_ok("get", key="n"))["value"] == "256"
 
 
+@pytest.mark.slow
+async def test_a_repeat_from_disk_returns_the_same_values(nats_url: str, tmp_path: Path) -> None:
+    """The disk keeps the short values. The others come from the history."""
+    values = [b"short", *[b"%03d" % n * 1500 for n in range(40)], bytes(700_000)]
+    keys = [f"k{n}" for n in range(len(values))]
+    ops: list[dict[str, Any]] = [{"op": "delete", "key": key, "previous": True} for key in keys]
+    ops += [{"op": "incr", "key": "sum", "by": "1" * 5000}, {"op": "incr", "key": "n", "ttl_ms": TTL_MS}]
+    knobs: dict[str, Any] = {**FLUSH_AT_ONCE, "dedup_runs_max": 1}
+    async with cluster_on(nats_url, tmp_path, **knobs) as cluster, cluster.client() as db:
+        await db.put_many(zip(keys, values, strict=True))
+        first = await db.batch(ops, request_id="me:1")
+        assert ([result["previous"] for result in first[:-2]], "expires_at" in first[-1]) == (values, True)
+        await db.put_many(dict.fromkeys([*keys, "sum", "n"], "0"))
+        await db.sql("SELECT count(*) FROM oplog")  # waits for the flush
+        cluster.restart("n1")
+        assert await db.batch(ops, request_id="me:1", timeout_s=60) == first
+
+        await db.purge(keys[1])
+        again = await db.batch(ops, request_id="me:1", timeout_s=60)
+        assert (again.pop(1)["code"], again) == ("OUTCOME_UNKNOWN", [first[0], *first[2:]])
+
+
 async def _until_trimmed(cluster: Cluster, seq: int) -> None:
     """Write until the entry is trimmed. A log is trimmed only when it is written to."""
 

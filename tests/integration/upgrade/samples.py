@@ -146,6 +146,8 @@ def _entries(format: int) -> dict[str, Sample]:
     if format >= 3:
         grown = STEP._replace(kind=t.COMMITTED).encode({b"prefix": -7})
         writes["decision with growth"] = _write([(b.DECIDE, b"print", done), (b.TXN_STEP, grown, done)], atomic=True)
+        writes["previous value"] = _write([(b.DELETE, None, gone)], has_times=True, previous={0: b"old"})
+        writes["incr out of bounds"] = _write([(INCR, b"1,,5,", b.OUT_OF_BOUNDS)], has_times=True)
         writes["write times"] = _write([(b.PUT, b"v", new)], has_times=True)
         writes["write times and a trace"] = _write([(b.PUT, b"v", new)], has_times=True, traces=[(0, 1, TRACE)])
     result = {

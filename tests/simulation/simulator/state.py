@@ -42,7 +42,7 @@ from bus_kv.core.machine import Checkpointed, DamageFound, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.imports import Import, decode_chunk
 from bus_kv.protocol.integrity import Damage
-from bus_kv.protocol.logged import logged_refreshes, seqs_taken
+from bus_kv.protocol.logged import decode_returned, encode_returned, logged_refreshes, seqs_taken
 from bus_kv.protocol.messages.scrub import BUCKET_BITS
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_detached, key_in, keyspace_in
@@ -71,6 +71,8 @@ UNREADABLE = Damage("unreadable", "a row has a wrong checksum")
 def stored_runs(logged: LoggedBatch) -> list[tuple[str, Run]]:
     """Return the rows of `requests` for a batch: one, or one per evaluated operation in a column of clients."""
     batch, run, last = logged.batch, run_of(logged), logged.first + seqs_taken(logged.outcomes) - 1
+    if run.returned:  # most previous values are left to the history, and sums are kept
+        run = run._replace(returned=decode_returned(encode_returned(run.returned, logged.has_times, 0, short=4)))
     rows = [(batch.client, run)] if batch.client else []
     for i, client in enumerate(batch.clients):
         result, number = FirstResult(run, i), batch.numbers[i]
