@@ -149,7 +149,7 @@ class Replica:
 
     def _on_written(self, request: Request, reply: BatchReply, is_appended: bool) -> None:
         """Hold the reply to a write: at QUORUM until W members have it (R3), at ALL until every member has (R4)."""
-        log, level = self.log, request.batch.consistency
+        log, level, request.is_appended = self.log, request.batch.consistency, is_appended
         if level == "all":
             request.reply_at_quorum = reply
             members, needed = len(log.group.members), log.members_for_all
@@ -458,11 +458,11 @@ class Replica:
         batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
         may_be_gained = len(batch) > 1 and bool(self.store.inherited)
-        before, end = self.log.last, rest[0][0] if rest else None
+        end = rest[0][0] if rest else None
 
-        def on_deleted(_: Request, reply: GroupResult) -> None:
+        def on_deleted(own: Request, reply: GroupResult) -> None:
             assert isinstance(reply, BatchReply | BusKVError)
-            request.respond(delete_prefix_result(query, reply, may_be_gained, before, end))
+            request.respond(delete_prefix_result(query, reply, may_be_gained, own.is_appended, end))
 
         deletion = Request(batch, batch.encode(), request.epoch, request.deadline_ns, on_deleted)
         deletion.trace, deletion.last_handoff = request.trace, request.last_handoff
@@ -526,14 +526,14 @@ def delete_prefix_result(
     query: r.DeletePrefixRequest,
     reply: BatchReply | BusKVError,
     may_be_gained: bool,
-    before: b.Version,
+    is_new: bool,
     end: bytes | None = None,
 ) -> DeletedPage | BusKVError:
     """Return the number of deleted keys, the last version, and where to continue.
 
-    The scan of this execution has stopped at `end`. That says nothing if the reply is from an earlier execution, which
-    has no version after `before`. `may_be_gained` means that the scan found keys that a handoff may have brought. A
-    repeat reports them as `skipped` and leaves them, because it may be a late duplicate of the request.
+    The scan of this execution has stopped at `end`. Unless it `is_new`, the reply is from another execution, and that
+    says nothing. `may_be_gained` means that the scan found keys that a handoff may have brought. A repeat reports them
+    as `skipped` and leaves them, because it may be a late duplicate of the request.
     """
     if isinstance(reply, BusKVError):
         return reply
@@ -545,7 +545,6 @@ def delete_prefix_result(
     has_keys, deleted = len(reply.outcomes) > 1, reply.outcomes.count(b.DELETED)
     has_more = has_keys and (reply.outcomes[-1] == b.MISSING or not deleted)
     version = [*versions[-1]] if versions else None
-    is_new = max(versions, default=before) > before
     page = DeletedPage(
         deleted=deleted, version=version, next=(end if is_new and end else query.start) if has_more else None
     )

@@ -278,7 +278,7 @@ class Client(ClientBase):
     ) -> Receipt:
         """Delete a key. If it does not exist, the receipt has `found` False and no version. Options are as in `put`.
 
-        Of several callers that delete a key with `previous`, exactly one gets its value.
+        Of several callers that delete a key with `previous`, only one gets its value.
         """
         kind = b.DELETE if previous is False else _with_previous("delete", previous)
         return await self._write(

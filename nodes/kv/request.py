@@ -96,6 +96,8 @@ class Request(Struct):
     """Once the disk was asked: whether each doubtful stored result may be returned (`Purges.doubtful`)."""
     recalled: dict[Version, bytes | None] | None = None
     """Once the history was asked: the result of `Recall`."""
+    is_appended: bool = False
+    """Whether the write has a new record in the log. A repeat has none."""
     is_answered: bool = False
 
     @classmethod

@@ -179,6 +179,7 @@ class Evaluator:
         self.found: dict[int, Known] = {}
         self.returned: dict[int, Returned] = {}
         """Values that writes and transaction steps return."""
+        self._is_one_request = bool(batch.indexes) and not batch.is_multi_txn
         self._beyond_reply: set[int] = set()
         """The operations whose previous value does not fit into the reply to their request."""
         self._log_room = sizes.batch - b.ENVELOPE_BYTES
@@ -221,6 +222,9 @@ class Evaluator:
             self._fail(range(len(batch)), _id_reused(batch, 0))
             return
         for i, kind in enumerate(batch.kinds):
+            if has_commands and i and self._reply_room < 0:  # the first value has left no room, even for a failure
+                self._skip_from(i)
+                break
             if i in blocked:
                 self._fail([i], locked_by_another())
                 continue
@@ -386,7 +390,7 @@ class Evaluator:
             key, argument = self.batch.keys[i], self.batch.values[i] or b""
             record = self._latest(key) if kind in READS_VALUE else None
             size, present = len(argument), 0 if record is None else len(record[VALUE])
-            if kind in RETURNS_PREVIOUS and self.batch.indexes and present - b.RESULT_VALUE_BYTES > self._reply_room:
+            if kind in RETURNS_PREVIOUS and self._is_one_request and present - b.RESULT_VALUE_BYTES > self._reply_room:
                 self._beyond_reply.add(i)  # a repeat of the request would have no more room, so this is a refusal
                 record, present = None, 0
             if kind in READS_VALUE:  # a result above the limit is refused, and a refused command keeps its argument
@@ -648,6 +652,8 @@ class Evaluator:
                 values[i] = value
                 if expires_at is not None:
                     reply.expires_at[i] = expires_at
+            if self._reply_room < 0 and not any(self.seqs[1:]):  # beside the largest value, a column may not fit
+                reply.epochs = self.epochs[0]
         return reply
 
 

@@ -70,8 +70,7 @@ class Alone:
     def delete_prefix(self, request: DeletePrefixRequest) -> Any:
         pages: list[Any] = []
         PageReader(self.store, lambda: 0).scan(request.scan(request.start, request.end), pages.append)
-        before = self.log.last
-        return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), False, before)
+        return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), False, is_new=True)
 
     def commit(self) -> None:
         for entry in self.log.entries[self.committed :]:

@@ -11,8 +11,9 @@ from bus_kv.knobs import TTL_MS_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes, joined
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.logged import LoggedBatch
-from bus_kv.protocol.operations import KINDS
+from bus_kv.protocol.operations import KINDS, VARIANTS
 from bus_kv.protocol.ranges import Ranges
 from nodes.kv.dedup import DedupWindow, run_of
 from nodes.kv.limits import WriteLimits
@@ -465,3 +466,12 @@ def test_a_copy_of_a_request_in_the_same_batch_is_a_repeat() -> None:
     primary.full_node = ""
     reply = primary.do(batch)
     assert (reply.values, reply.versions()) == ([b"1", b"2", b"1"], [(3, 1), (3, 2), (3, 1)])
+
+
+def test_the_largest_previous_value_fits_beside_many_blocked_operations() -> None:
+    primary, count = Primary(a=bytes(SIZES.value)), SIZES.operations
+    primary.do(prepare(1, op("put", "locked", b"1")))
+    kinds = bytes([VARIANTS["delete"].number]) * count
+    reply = primary.do(Batch(kinds, [PREFIX + b"a"] + [PREFIX + b"locked"] * (count - 1), [], "c", range(2, 2 + count)))
+    assert results(reply) == [b.DELETED] + [b.UNANSWERED] * (count - 1)
+    assert (reply.version(0), len(encode_cbor(reply.to_wire())) <= SIZES.entry) == ((EPOCH, 21), True)

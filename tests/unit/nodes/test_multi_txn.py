@@ -88,3 +88,12 @@ def test_the_client_and_a_gateway_parse_a_transaction_identically(other: dict[st
     parsed = parse_request("txn", decode_cbor(encode_cbor(fields)), Sizes(1 << 20))
     assert isinstance(parsed, DataRequest)
     assert CheckedTxn(fields).request() == parsed
+
+
+def test_the_previous_values_of_other_transactions_refuse_none() -> None:
+    alone = Alone()
+    for key in (A, Z):
+        alone.put(key, bytes(600_000))
+    first, second = ([{"op": "delete", "key": key, "previous": True}] for key in (A, Z))
+    reply = alone.do(multi_txn(first, second))
+    assert (reply.failures, reply.outcomes) == ({}, bytes([b.MISSING, b.DELETED, b.UNANSWERED, b.UNANSWERED]))

@@ -64,7 +64,7 @@ class Side(Alone):
         page = self.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
         request = DeletePrefixRequest("default", None, start=WHOLE[0], end=WHOLE[1], request_id=("c", 9))
         before, reply = self.log.last, self.do(delete_prefix_batch(request, page), handed)
-        return delete_prefix_result(request, reply, bool(page["items"]), before)
+        return delete_prefix_result(request, reply, bool(page["items"]), self.log.last != before)
 
 
 @pytest.fixture
