@@ -60,10 +60,10 @@ PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numpr
 test: setup clients .venv/collected  ## prove every feature once, in five minutes on two cores
 	@exec $(PYTEST) -m 'not slow' $(ARGS)
 
-test-all: setup clients $(MERMAID) .venv/collected  ## also run the slow tests: browser, upgrade, packaging, long fault runs, more seeds
+test-all: setup clients $(MERMAID) .venv/suites .venv/collected  ## also run the slow tests: browser, frameworks, upgrade, packaging, long fault runs, more seeds
 	@exec $(PYTEST) $(ARGS)
 
-check: setup clients  ## check formatting, lint, types, import rules and the documents
+check: setup clients .venv/with-frameworks  ## check formatting, lint, types, import rules and the documents
 	@$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
@@ -107,10 +107,13 @@ lock:  ## regenerate the lock files from pyproject.toml (needs uv)
 		uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
 			--no-header --no-annotate --output-file "$$@"
 	}
-	compile requirements.lock --all-extras --group dev --group docs pyproject.toml
+	compile requirements.lock --extra node --group dev --group docs pyproject.toml
 	cp requirements.lock .ci/build.lock && compile .ci/build.lock --group build
 	cp requirements.lock .ci/node.lock && compile .ci/node.lock --extra node pyproject.toml
 	compile tests/mutation/requirements.lock --group mutate --constraint requirements.lock
+	compile tests/frameworks/requirements.lock --group frameworks --constraint requirements.lock \
+		--extra django --extra key-value --extra langgraph --extra limits pyproject.toml
+	compile tests/frameworks/suites.lock --group suites --no-deps --constraint tests/frameworks/requirements.lock
 	compile tests/docs/npm.lock --group npm
 
 dist: .venv/with-build  ## build the wheel and the sdist of the last commit in dist/
@@ -174,6 +177,18 @@ endef
 
 .venv/with-mutate: tests/mutation/requirements.lock .venv/with-dev
 	$(call install_locked,the tools for mutation testing)
+
+.venv/with-frameworks: tests/frameworks/requirements.lock .venv/with-dev
+	$(call install_locked,the frameworks of bus_kv.integrations)
+
+# The frameworks' own tests, which only their source packages have.
+.venv/suites: tests/frameworks/suites.lock .venv/with-frameworks
+	@echo 'make setup: fetching the test suites of the frameworks into $@' >&2
+	rm -rf $@ $@.new
+	$(PIP) download --require-hashes --no-deps --no-binary :all: --no-build-isolation -r $< --dest $@.new >$@.log 2>&1 ||
+		{ echo "make setup: pip could not fetch them (log: $@.log): check the network" >&2; exit 1; }
+	for package in $@.new/*.tar.gz; do tar -xzf "$$package" -C $@.new --wildcards '*/tests/*' && rm "$$package"; done
+	mv $@.new $@
 
 # Otherwise every worker of the first run compiles every test module. That run reports the errors.
 .venv/collected: .venv/with-dev

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from bus_kv.client.locks import Election, KeySession, Leader, Lock
     from bus_kv.client.mirror import Mirror
     from bus_kv.client.results import Count, Entry, PastVersion, ReadState, Receipt, Rows
+    from bus_kv.client.shared import SharedClient
     from bus_kv.client.transactions import Transaction
     from bus_kv.client.watch import Change, Watch
     from bus_kv.local.cluster import BlockingCluster, LocalCluster
@@ -94,6 +95,7 @@ __all__ = [
     "Receipt",
     "Rows",
     "SessionLost",
+    "SharedClient",
     "Transaction",
     "ValueMismatch",
     "Version",
@@ -119,6 +121,7 @@ if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
         "client.locks": ["Election", "KeySession", "Leader", "Lock"],
         "client.mirror": ["Mirror"],
         "client.results": ["Count", "Entry", "PastVersion", "ReadState", "Receipt", "Rows"],
+        "client.shared": ["SharedClient"],
         "client.transactions": ["Transaction"],
         "client.watch": ["Change", "Watch"],
         "local.cluster": ["BlockingCluster", "LocalCluster"],
