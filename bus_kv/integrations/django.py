@@ -114,9 +114,9 @@ class BusKVCache(BaseCache):  # type: ignore[misc]
         except PreconditionFailed as error:
             if error.detail.get("reason") == "absent":
                 raise ValueError(f"Key '{key}' not found") from None
-            if error.detail.get("reason") == "not_integer":
-                raise TypeError(f"the value of '{key}' is not an integer") from None
-            raise
+            if "format" in error.detail:  # the upgrade of the cluster is not finished
+                raise
+            raise TypeError(f"the value of '{key}' is not an integer") from None
 
     def delete(self, key: str, version: int | None = None) -> bool:
         name = self._key(key, version)
@@ -139,7 +139,10 @@ class BusKVCache(BaseCache):  # type: ignore[misc]
         return await sync_to_async(self.get_many)(keys, version)
 
     async def aset_many(
-        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        data: Mapping[str, Any],
+        timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 (it is Django's name for the TTL)
+        version: int | None = None,
     ) -> list[str]:
         return await sync_to_async(self.set_many)(data, timeout, version)
 

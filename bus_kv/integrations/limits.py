@@ -96,8 +96,11 @@ class RateCounters:
         marks_ttl_ms = window_ms + window_ms // MARKS_PER_WINDOW + MARGIN_MS
         counter_ttl_ms = 2 * (marks_ttl_ms + MARGIN_MS)
         # The counter must outlive its marks, which would grant too much to a counter that starts again at 0.
-        if counter.expires_at and counter.expires_at - now_ms < counter_ttl_ms // 2:
-            await self._kv.touch(counter.key, counter_ttl_ms)
+        if counter.version and counter.expires_at and counter.expires_at - now_ms < counter_ttl_ms // 2:
+            try:
+                await self._kv.refresh(counter.key, counter.version, ttl_ms=counter_ttl_ms)
+            except bus_kv.PreconditionFailed:  # a touch changes the time of the last hit, but there has just been one
+                await self._kv.touch(counter.key, counter_ttl_ms)
         # This hit overwrites the time of the last one, so that is saved first.
         is_due = len(window.live) < MARKS_EXACT or now_ms - (marks.time_ms or 0) >= window_ms // MARKS_PER_WINDOW
         if counter and is_due:

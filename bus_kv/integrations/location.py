@@ -20,7 +20,7 @@ KEY_BYTES_MAX = 4096
 PAGE_KEYS = 1000
 _TTL_S_MAX = 100 * 365 * 86_400
 
-_URL = re.compile(r"(?P<servers>(?:[^/?]|://)*)(?:/(?P<keyspace>[^/?]*))?(?:\?(?P<query>.*))?")
+_URL = re.compile(r"(?P<servers>(?:://|[^/?])*+)(?:/(?P<keyspace>[^/?@]*))?(?:\?(?P<query>[^@]*))?")
 _SERVER = re.compile(r"(?:(?P<scheme>[\w+]+)://)?(?:(?P<login>.*)@)?(?P<address>.*)")
 _SCHEMES = {"buskv": "nats", "buskv+tls": "tls"}
 
@@ -88,7 +88,9 @@ def disconnect() -> None:
 def _parse_url(url: str) -> dict[str, Any]:
     parts = _URL.fullmatch(url)
     if parts is None:  # the message omits the URL, which may have a password
-        raise ValueError("write the URL as nats://host:4222/keyspace?option=value, and a / in a password as %2F")
+        raise ValueError(
+            "write the URL as nats://host:4222/keyspace?option=value, and percent-encode / ? , and @ in its parts"
+        )
     settings: dict[str, Any] = dict(parse_qsl(parts["query"] or "", keep_blank_values=True))
     if parts["keyspace"]:
         settings["keyspace"] = parts["keyspace"]

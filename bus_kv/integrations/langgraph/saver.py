@@ -141,7 +141,7 @@ class BusKVSaver(BaseCheckpointSaver[int]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
-        """Yield the checkpoints of a thread, newest first. Without `config`, yield those of one thread after another."""
+        """Yield the checkpoints of a thread, newest first. Without `config`, do so for each thread."""
         take = self._listing(config, filter, before, limit)
         while page := self.location.run(take):
             yield from map(self._decode, page)
@@ -253,7 +253,7 @@ class BusKVSaver(BaseCheckpointSaver[int]):
         async def checkpoints(kv: Keys) -> AsyncIterator[builtins.list[StoredCheckpoint]]:
             left, page_size = limit, min(limit or _HEADS_AT_ONCE, _HEADS_AT_ONCE)
             heads = self._heads(
-                kv, config, before and get_checkpoint_id(before), _HEADS_AT_ONCE if filter else page_size
+                kv, config, get_checkpoint_id(before) if before else None, _HEADS_AT_ONCE if filter else page_size
             )
             wanted = (one async for one in heads if not filter or _has_all(self._metadata(one[1]), filter))
             async for page in in_pages(wanted, min(page_size, _CHECKPOINTS_AT_ONCE)):

@@ -1,7 +1,7 @@
 """LangGraph's store of long-term memories.
 
-An item's key is the prefix, `store/`, each label of its namespace followed by a NUL, one more NUL, and its name. No label has a
-NUL, so keys are in the order of their namespaces, and a search is a scan of a prefix.
+An item's key is the prefix, `store/`, each label of its namespace followed by a NUL, one more NUL, and its name.
+No label has a NUL, so keys are in the order of their namespaces, and a search is a scan of a prefix.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ class BusKVMemoryStore(BaseStore):
         return found[op.offset : op.offset + op.limit]
 
     async def _namespaces(self, kv: Keys, below: Sequence[str], depth: int | None) -> AsyncIterator[tuple[str, ...]]:
-        """Yield namespaces in order, some repeatedly. After each page, skip the rest of its last one, cut at `depth`."""
+        """Yield namespaces in order, some repeatedly. After each page, skip the rest of the last, cut at `depth`."""
         start = self._folder(below).encode()
         end = start + b"\xff"
         while page := [entry async for entry in kv.scan(start, end, limit=_PAGE_ITEMS, keys_only=True)]:
