@@ -68,25 +68,26 @@ async def across_a_failover(
     async with asyncio.TaskGroup() as tasks:
         for user in range(users):
             tasks.create_task(repeat(user))
-        primary = await cluster.primary()
         for event in are_running:
             await event.wait()
-        cluster.kill(primary)
+        cluster.kill(primary := await cluster.primary())
         has_failed_over.set()
     assert await cluster.primary() != primary
 
 
 async def test_django_loses_no_session_and_counts_each_visit_once(cluster):
-    browsers, pages = [CookieJar() for _ in range(6)], []
+    browsers, pages = [CookieJar() for _ in range(6)], list[Any]()
 
     async def visit(user: int, number: int) -> None:
         pages.append(page := await fetch(site, browsers[user]))
         assert page["own"] == number
 
     async with gunicorn("django_site:app", "--threads=2", env={"ADAPTER_URL": url_of(cluster)}, cwd=APPS) as site:
+        async with asyncio.timeout(DEADLINE_S):
+            while len({page["worker"] for page in pages}) < 3:
+                pages += await asyncio.gather(*[fetch(site) for _ in range(6)])
         await across_a_failover(cluster, visit, users=6, steps=20)
     assert sorted(page["all"] for page in pages) == [*range(1, len(pages) + 1)]
-    assert len({page["worker"] for page in pages}) > 1
 
 
 @pytest.mark.parametrize("app", [("flask_site:app",), ("slowapi_site:app", ASGI)], ids=["flask", "slowapi"])

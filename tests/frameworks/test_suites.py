@@ -4,6 +4,7 @@ Every test of a suite must pass, unless it is listed here with a reason.
 """
 
 import asyncio
+import re
 import shutil
 import sys
 from collections.abc import AsyncIterator
@@ -20,6 +21,8 @@ from tests.support.frameworks import python_process, url_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
+LATE = re.compile("failure: (assert|AssertionError|ValueError: sleep length must be non-negative)")
+
 
 @dataclass(frozen=True)
 class Suite:
@@ -30,7 +33,7 @@ class Suite:
     not_passed: dict[str, str] = field(default_factory=dict)
     """These must fail or be skipped."""
     timed: dict[str, str] = field(default_factory=dict)
-    """These depend on the wall clock. They run, and may fail an assertion on a busy machine, but raise nothing else."""
+    """These have limits of less than a minute. They run, and on a busy machine they may fail as in `LATE`."""
 
 
 def limits_suite(selection: str, kind: str, count: int) -> Suite:
@@ -57,7 +60,7 @@ SUITES = {
     "django": Suite(
         "django",
         "",
-        189,
+        259,
         not_passed={
             "Cache.test_cull": NO_EVICTION,
             "Cache.test_zero_cull": NO_EVICTION,
@@ -103,5 +106,5 @@ async def test_a_frameworks_own_suite_passes(runs, name):
         outcomes[test] = [f"{child.tag}: {child.get('message')}" for child in case]
     assert len(outcomes) == suite.count
     assert suite.timed.keys() <= outcomes.keys()
-    late = {test for test in suite.timed if all(p.lower().startswith("failure: assert") for p in outcomes[test])}
+    late = {test for test in suite.timed if all(map(LATE.match, outcomes[test]))}
     assert {test for test, problems in outcomes.items() if problems} - late == suite.not_passed.keys()

@@ -43,3 +43,8 @@ class Sessions(session_tests.SessionTestsMixin, SimpleTestCase):
 @in_bus_kv
 class SessionsInCache(session_tests.CacheSessionTests):
     pass
+
+
+@in_bus_kv
+class SessionsInCacheAndDatabase(session_tests.CacheDBSessionTests):
+    pass
