@@ -134,8 +134,9 @@ class Client(ClientBase):
     An invalid argument raises TypeError or ValueError before anything is sent. Every other failure is a BusKVError.
     If its `definite` is False, as with OutcomeUnknown, the write may have been applied.
 
-    `timeout_s` limits a call with all its retries, in seconds; in `scan` and `history` it limits each page. It defaults
-    to that of `connect`. Without either, each request has 10 s, and SQL, pages and large transactions have more.
+    `timeout_s` limits a call with all its retries, in seconds; in `scan`, `history`, `delete_prefix` and `clear` it
+    limits each page. It defaults to that of `connect`. Without either, each request has 10 s, and SQL, pages and large
+    transactions have more.
     At the timeout a call raises its last failure, usually ShardUnavailable, or OutcomeUnknown if a write was sent.
     """
 
@@ -682,10 +683,10 @@ class Client(ClientBase):
         return await self._delete_pages(given(op="clear", confirm=keyspace), keyspace, timeout_s)
 
     async def _delete_pages(self, operation: dict[str, object], keyspace: str, timeout_s: float | None) -> int:
-        deleted, more, limit = 0, True, TimeLimit(timeout_s, self.timeout_s)
+        deleted, more = 0, True
         while more:
             try:
-                (result,) = await self.batch([operation], keyspace=keyspace, timeout_s=limit.left_s)
+                (result,) = await self.batch([operation], keyspace=keyspace, timeout_s=timeout_s)
                 if "code" in result:
                     raise from_body(result)
             except OutcomeUnknown as error:

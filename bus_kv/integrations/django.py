@@ -22,7 +22,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from bus_kv.errors import PreconditionFailed, QuotaExceeded, ValueTooLarge
-from bus_kv.integrations.location import PAGE_KEYS, Keys, Location, as_ttl_ms, delete_all, escaped
+from bus_kv.integrations.location import PAGE_KEYS, Keys, Location, as_ttl_ms, escaped
 
 log = logging.getLogger("bus_kv.integrations.django")
 
@@ -128,7 +128,7 @@ class BusKVCache(BaseCache):  # type: ignore[misc]
 
     def clear(self) -> None:
         """Delete the keys of this prefix and KEY_PREFIX, in all versions. Those of `SessionStore` stay."""
-        self.location.run(lambda kv: delete_all(kv, self.location.prefix + self._folder))
+        self.location.run(lambda kv: kv.delete_prefix(self.location.prefix + self._folder))
 
     # Django's defaults for these are not atomic, or send a request for each key.
 

@@ -17,7 +17,7 @@ from key_value.aio.stores.base import (
     BaseEnumerateKeysStore,
 )
 
-from bus_kv.integrations.location import Keys, Location, as_ttl_ms, delete_all, escaped
+from bus_kv.integrations.location import Keys, Location, as_ttl_ms, escaped
 
 LISTED_MAX = 10_000
 """The default `limit` of `keys` and `collections`, as in the package's own stores."""
@@ -106,8 +106,8 @@ class BusKVStore(
         return await self.location.arun(list_names)
 
     async def _delete_collection(self, *, collection: str) -> bool:
-        return bool(await self.location.arun(lambda kv: delete_all(kv, self._folder(collection))))
+        return bool(await self.location.arun(lambda kv: kv.delete_prefix(self._folder(collection))))
 
     async def _delete_store(self) -> bool:
-        await self.location.arun(lambda kv: delete_all(kv, self.location.prefix))
+        await self.location.arun(lambda kv: kv.delete_prefix(self.location.prefix))
         return True

@@ -18,7 +18,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from msgspec import msgpack
 
 import bus_kv
-from bus_kv.integrations.location import Keys, Location, delete_all
+from bus_kv.integrations.location import Keys, Location
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class RateCounters:
         return True
 
     async def reset(self) -> int:
-        return await delete_all(self._kv, self._location.prefix)
+        return await self._kv.delete_prefix(self._location.prefix)
 
     async def clear(self, key: str) -> None:
         counter, marks = self._moving_keys(key)

@@ -130,14 +130,3 @@ async def in_pages(items: AsyncIterator[T], size: int = PAGE_KEYS) -> AsyncItera
             page = []
     if page:
         yield page
-
-
-async def delete_all(kv: Keys, prefix: str, is_chosen: Callable[[str], bool] | None = None) -> int:
-    """Delete the keys with a prefix, or the chosen ones, in key order. Return their number.
-
-    The timeout applies to each page. That of `delete_prefix` limits the whole call, which would limit the keys.
-    """
-    deleted, entries = 0, kv.scan(prefix=prefix, keys_only=True)
-    async for keys in in_pages(e.key async for e in entries if is_chosen is None or is_chosen(e.key.decode())):
-        deleted += sum(receipt.found for receipt in await kv.delete_many(keys))
-    return deleted

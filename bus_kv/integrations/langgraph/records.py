@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import bus_kv
-from bus_kv.integrations.location import Keys, delete_all
+from bus_kv.integrations.location import Keys
 
 PART_BYTES_MAX = 512 << 10
 PARTS_AT_ONCE = 4
@@ -88,5 +88,5 @@ async def remove_dead_uploads(kv: Keys, uploads: str) -> None:
         if marker.text and time.time() * 1000 - (marker.time_ms or 0) > UPLOAD_MS_MAX:
             with suppress(bus_kv.PreconditionFailed):  # it has committed, or another worker removes it
                 await kv.put(marker.key, marker.text, if_version=marker.version)
-                await delete_all(kv, marker.text)
+                await kv.delete_prefix(marker.text)
                 await kv.delete(marker.key)

@@ -28,7 +28,7 @@ from msgspec import msgpack
 
 import bus_kv
 from bus_kv.integrations.langgraph.records import RecordSlot, remove_dead_uploads
-from bus_kv.integrations.location import PAGE_KEYS, Keys, Location, delete_all, escaped, in_pages
+from bus_kv.integrations.location import PAGE_KEYS, Keys, Location, escaped, in_pages
 
 Serialized: TypeAlias = tuple[str, bytes]
 Work: TypeAlias = Callable[[Keys], Awaitable[None]]
@@ -347,7 +347,7 @@ class BusKVSaver(BaseCheckpointSaver[int]):
         for thread in threads:
             if strategy == "delete":
                 for kind in (DATA, PARTS, HEADS):
-                    await delete_all(kv, self._path(thread, kind))
+                    await kv.delete_prefix(self._path(thread, kind))
                 continue
             addresses = [address async for address in self._addresses(kv, thread)]
             unneeded = {*addresses}
@@ -383,7 +383,9 @@ class BusKVSaver(BaseCheckpointSaver[int]):
     async def _delete(self, kv: Keys, thread: str, addresses: Collection[CheckpointAddress]) -> None:
         """Delete the states first, which hides the checkpoints, and the heads last, so that a repeat finds the rest."""
         for kind in (DATA, PARTS, HEADS) if addresses else ():
-            await delete_all(kv, self._path(thread, kind), lambda key: self._parse(key)[1] in addresses)
+            entries = kv.scan(prefix=self._path(thread, kind), keys_only=True)
+            async for keys in in_pages(e.key async for e in entries if self._parse(e.key.decode())[1] in addresses):
+                await kv.delete_many(keys)
 
     async def _copy(self, kv: Keys, source: str, target: str) -> None:
         """Copy the heads last, so that a checkpoint appears only when all of it is there."""

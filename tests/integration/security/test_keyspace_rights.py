@@ -13,7 +13,7 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import Forbidden, KeyspaceUnknown
-from bus_kv.integrations.location import Location, delete_all, disconnect
+from bus_kv.integrations.location import Location, disconnect
 from bus_kv.protocol.verbs import VERBS
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
@@ -123,7 +123,7 @@ async def test_an_adapter_for_a_framework_needs_no_other_rights(cluster: Cluster
     location = Location(f"{cluster.url}/orders", options, prefix="adapter/", is_ordered=True)
     try:
         await location.arun(lambda kv: kv.incr(location.key("n"), maximum=1))
-        assert await location.arun(lambda kv: delete_all(kv, location.prefix)) == 1
+        assert await location.arun(lambda kv: kv.delete_prefix(location.prefix)) == 1
     finally:
         disconnect()
 
