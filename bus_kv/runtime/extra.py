@@ -9,6 +9,7 @@ from urllib.parse import unquote, urlsplit
 
 _MODULES = (
     "duckdb",
+    "nacl",
     "opentelemetry.exporter.otlp.proto.http",
     "opentelemetry.sdk",
     "prometheus_client",

@@ -180,6 +180,7 @@ async def _upgrade(cluster: _Cluster, _asked: Operation) -> Plan:
 
 async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
     # Imported late, because pyarrow is slow to load.
+    from bus_kv.tools.backup.encryption import EncryptionKey
     from bus_kv.tools.backup.folder import BackupError, Folder
     from bus_kv.tools.backup.take import Backup
 
@@ -196,9 +197,9 @@ async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
 
     check_idle()
     try:
-        folder = await asyncio.to_thread(Folder, console.backups)
+        folder = await asyncio.to_thread(Folder, console.backups, EncryptionKey.load(None))
         previous = await asyncio.to_thread(folder.newest_readable)
-    except BackupError as error:
+    except (BackupError, ValueError) as error:
         raise PreconditionFailed(str(error)) from None
 
     async def take() -> None:

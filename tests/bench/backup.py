@@ -63,6 +63,7 @@ async def _cut_for_ever(db: Client) -> None:
 async def _copy(db: Client, plan: Experiment, setup: Setup, keyspaces: list[str]) -> dict[str, float]:
     # Imported late: pyarrow is slow to load.
     from bus_kv.tools.backup.folder import Folder
+    from bus_kv.tools.backup.moment import Moment
     from bus_kv.tools.backup.restore import restore
     from bus_kv.tools.backup.take import Backup
 
@@ -72,7 +73,7 @@ async def _copy(db: Client, plan: Experiment, setup: Setup, keyspaces: list[str]
         return sum(file.rows for file in (await backup.take(lambda _rows: None)).files)
 
     async def restore_all(folder: Folder) -> int:
-        await restore(db, folder, folder.find(), copies, replace=False, advance=lambda *_: None)
+        await restore(db, Moment(folder, None, print), copies, replace=False, advance=lambda *_: None)
         return plan.keys
 
     async def delete_copies() -> None:

@@ -32,6 +32,7 @@ async def measure_backup_sql(plan: Experiment, setup: Setup) -> Rows:
     """Load JSON orders, back them up, and change a third of them. Raises ClusterError."""
     # Imported late: pyarrow is slow to load.
     from bus_kv.tools.backup.folder import Folder, Manifest
+    from bus_kv.tools.backup.moment import Moment
     from bus_kv.tools.backup.sql import BackupQuery
     from bus_kv.tools.backup.take import Backup
 
@@ -42,7 +43,7 @@ async def measure_backup_sql(plan: Experiment, setup: Setup) -> Rows:
 
     def over_backups(folder: Folder, text: str, parameters: Any) -> list[Any]:
         folder = Folder(folder.name)  # without cached manifests
-        query = BackupQuery(folder, folder.find(), None, None, setup.note, lambda _rows: None)
+        query = BackupQuery(Moment(folder, None, setup.note), None, None, setup.note, lambda _rows: None)
         with query.running(text, parameters) as result:
             return [*result.rows()]
 

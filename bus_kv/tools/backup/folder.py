@@ -20,12 +20,14 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet
 
 from bus_kv.protocol.codec import Count, Id, TimeMs
 from bus_kv.protocol.settings import KeyspaceSettings
 from bus_kv.runtime.files import make_directory, sync_directory
+from bus_kv.tools.backup.encryption import MAGIC, VARIABLE, EncryptionKey
 
 LAYOUT = 1
 """The version of the files. It is independent of the cluster's format: every later release reads these backups."""
@@ -34,7 +36,7 @@ CACHED_MAX = 1000
 READ_AHEAD = 8
 """Files that are fetched and decoded at a time. An object store takes tens of milliseconds for each."""
 DETAILS = ("operation", "outcome", "request_id", "txn_id", "trace_id")
-"""The columns that only SQL reads. `operation` is `op` of the view `oplog`. The others need `backup --details`."""
+"""`operation` is `op` of the view `oplog`. Without `backup --details`, only it and `txn_id` are filled."""
 _TIME = pa.timestamp("ms", "UTC")
 _SCHEMA = pa.schema(
     [
@@ -63,6 +65,10 @@ class Damaged(BackupError):
     """A file is missing, or is not what its manifest describes."""
 
 
+class WrongKey(BackupError):
+    """The key does not fit the folder: it is another one, is missing, or the folder is not encrypted."""
+
+
 class BackupRow(NamedTuple):
     """A change of a key. In a file, a value from the export of a full backup has no `time`.
 
@@ -86,6 +92,8 @@ class DataFile:
     sha256: str
     changes: Count = 0
     """The rows with a `time`. The view `oplog` skips the files of an export, and of refreshes."""
+    purges: Count | None = None
+    """The changes that are purges. Release 0.3.0 has not counted them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +127,15 @@ class Saved(_SavedState, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
+class Options:
+    """How a backup was asked for. A restore that takes the next one repeats that."""
+
+    keyspaces: list[Id]
+    """Empty for all."""
+    details: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
     id: str
     time_ms: TimeMs
@@ -129,10 +146,17 @@ class Manifest:
     gaps: dict[Id, str] = field(default_factory=dict)
     """The keyspaces that may lack some of the changes since then, each with the reason."""
     layout: int = LAYOUT
+    options: Options | None = None
+    """None for release 0.3.0, whose changes may lack their `txn_id`."""
 
     @property
     def files(self) -> list[DataFile]:
         return [file for saved in self.keyspaces.values() for file in saved.history + saved.files]
+
+    def changes(self, keyspace: str) -> list[DataFile]:
+        """Return the files with the changes of a keyspace since `follows`, oldest first."""
+        saved = self.keyspaces.get(keyspace)
+        return [file for file in saved.history + saved.files if file.changes] if saved else []
 
 
 def table_of_records(keyspace: str, records: Any) -> Any:
@@ -161,6 +185,11 @@ def rows_of(table: Any) -> list[BackupRow]:
     return [*map(BackupRow, *[column.to_pylist() for column in columns])]
 
 
+def is_purge(rows: Any) -> Any:
+    """Return a mask of the purges, before or after the cut, in a table with `op` and `operation`."""
+    return pc.or_kleene(pc.equal(rows["op"], "purge"), pc.equal(rows["operation"], "purge")).fill_null(False)
+
+
 def backup_id(time_ms: int, run: str) -> str:
     """Return the id of a backup: the time of its cut, and the name of the run that wrote its files."""
     second = datetime.fromtimestamp(time_ms // 1000, UTC)
@@ -177,8 +206,9 @@ def run_of(id: str) -> str:
 
 
 class Folder:
-    def __init__(self, location: str) -> None:
-        """`location` is a path, or a URL that pyarrow knows, such as s3://bucket/prefix."""
+    def __init__(self, location: str, key: EncryptionKey | None = None) -> None:
+        """`location` is a path, or a URL that pyarrow knows, such as s3://bucket/prefix. `key` encrypts all files."""
+        self.key = key
         self.name = re.sub(r"(?<=://).*@|\?.*", "", location) if "://" in location else location
         """The location without credentials and options."""
         with self._failing("open"):
@@ -247,7 +277,7 @@ class Folder:
     def _read_manifest(self, id: str) -> Manifest:
         path = f"backups/{id}.json"
         try:
-            fields = json.loads(self._read(path))
+            fields = json.loads(self._decrypted(path, self._read(path)))
             if fields.pop("sha256") != _checksum(fields) or fields["id"] != id:
                 raise ValueError("its checksum is wrong")
             if fields["layout"] > LAYOUT:
@@ -265,7 +295,8 @@ class Folder:
             raise BackupError(f"another program has deleted new files in {self.name}: run it again")
         fields = msgspec.to_builtins(manifest)
         text = json.dumps({**fields, "sha256": _checksum(fields)}, indent=1)
-        self._write(f"backups/{manifest.id}.json", text.encode())
+        path = f"backups/{manifest.id}.json"
+        self._write(path, self.key.encrypt(path, text.encode()) if self.key else text.encode())
 
     # ---- data files ----
 
@@ -274,9 +305,10 @@ class Folder:
         rows, sink = pa.concat_tables(tables), pa.BufferOutputStream()
         repeating = ["keyspace", "op", "epoch", "operation", "outcome"]
         pyarrow.parquet.write_table(rows, sink, compression="zstd", use_dictionary=repeating)
-        data = sink.getvalue()
+        data = self.key.encrypt(path, sink.getvalue().to_pybytes()) if self.key else sink.getvalue()
         self._write(path, data)
-        return DataFile(path, data.size, len(rows), sha256(data).hexdigest(), len(rows) - rows["time"].null_count)
+        changes, purges = len(rows) - rows["time"].null_count, len(rows["op"].filter(is_purge(rows)))
+        return DataFile(path, len(data), len(rows), sha256(data).hexdigest(), changes, purges)
 
     def sizes(self) -> dict[str, int]:
         """Return the size of every data file, by its path in a manifest."""
@@ -290,7 +322,7 @@ class Folder:
         elif sha256(data).hexdigest() != file.sha256:
             problem = "its checksum is wrong"
         else:
-            return data
+            return self._decrypted(file.path, data)
         raise Damaged(f"{self.name}/{file.path} is damaged: {problem}")
 
     def read_tables(self, files: Sequence[DataFile], columns: Sequence[str] = BackupRow._fields) -> Iterator[Any]:
@@ -344,6 +376,20 @@ class Folder:
                     return bytes(stream.read())
             except FileNotFoundError:
                 raise Damaged(f"{self.name}/{path} is missing") from None
+
+    def _decrypted(self, path: str, data: bytes) -> bytes:
+        """Return the contents of a file. A folder is encrypted as a whole, with one key, or not at all (B14)."""
+        if self.key is None:
+            if data.startswith(MAGIC):
+                raise WrongKey(f"{self.name} is encrypted: pass its key with --key-file, or in {VARIABLE}")
+            return data
+        if (contents := self.key.decrypt(path, data)) is not None:
+            return contents
+        if self.key.is_other_in(data):
+            raise WrongKey(f"{self.name} is encrypted with another key: pass that one, or use a new folder")
+        if data.startswith(b"{"):
+            raise WrongKey(f"{self.name} is not encrypted: leave out --key-file and {VARIABLE}, or use a new folder")
+        raise Damaged(f"{self.name}/{path} is damaged: it cannot be decrypted")
 
     def _write(self, path: str, data: Any) -> None:
         """Write a file durably. It appears whole or not at all."""

@@ -15,16 +15,19 @@ from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardU
 from bus_kv.protocol.admin import EPOCHS_AFTER_LOSS
 from bus_kv.protocol.codec import EPOCH
 from bus_kv.protocol.watch import Cursor
+from bus_kv.runtime.clock import time_text
 from bus_kv.tools.backup.fill import fill, importable, with_retries
 from bus_kv.tools.backup.folder import Folder, Manifest
 from bus_kv.tools.backup.locks import locks_carried, without_holders
-from bus_kv.tools.backup.state import chains, state
+from bus_kv.tools.backup.moment import Moment
 
 CLEANUP_S = SERVING_S = 15.0
 EPOCH_MARGIN = 1_000_000
 """The backed-up cluster has gone through fewer epochs than this since its last backup (B6)."""
 AGE_S_MAX = 100_000_000
 """Three years. A wrong clock must not use up the epochs."""
+CLOCK_MARGIN_MS = 3_600_000
+_PURGES = "SELECT key, epoch, seq FROM oplog WHERE op = 'purge' AND outcome <> 'rolled_back' AND time > ?::TIMESTAMP"
 
 
 @dataclass(slots=True)
@@ -35,23 +38,18 @@ class Restored:
 
 
 async def restore(
-    db: Client,
-    folder: Folder,
-    manifest: Manifest,
-    names: Mapping[str, str],
-    *,
-    replace: bool,
-    advance: Callable[[float, int], None],
+    db: Client, moment: Moment, names: Mapping[str, str], *, replace: bool, advance: Callable[[float, int], None]
 ) -> dict[str, Restored]:
     """Restore the keyspaces in `names`, each under its new name there. All of them appear, or none.
 
     `advance` receives the number of rows that are done, and their total. Raises BackupError and BusKVError.
     Only after OutcomeUnknown may the keyspaces have appeared.
     """
-    files = await asyncio.to_thread(chains, folder, manifest, names)
+    files = {name: await asyncio.to_thread(moment.files, name) for name in names}
     await _until_serving(db)
     await _replaceable(db, names.values(), replace)
-    above_epoch = await _epoch_floor(db, folder, manifest, replace)
+    above_epoch = await _epoch_floor(db, moment.folder, moment.next or moment.backup, replace)
+    await add_live_purges(db, moment, names)
     map = await db.map()
     done, total = 0, sum(file.rows for chain in files.values() for file in chain)
     staged: dict[str, asyncio.Future[str]] = {}
@@ -60,7 +58,7 @@ async def restore(
     try:
         # All are staged first, so that a refusal comes before the long work.
         for name, target in names.items():
-            saved = manifest.keyspaces[name]
+            saved = moment.keyspaces[name]
             staging = db.stage_keyspace(
                 target,
                 above_epoch=above_epoch,
@@ -76,8 +74,8 @@ async def restore(
             await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name
         for name, target in names.items():
             result = results[target] = Restored()
-            reader, own = state(folder, files[name]), staged[name].result()
-            read = partial(_read, reader, manifest.keyspaces[name].policy, map.format)
+            reader, own = await asyncio.to_thread(moment.state, name), staged[name].result()
+            read = partial(_read, reader, moment.keyspaces[name].policy, map.format)
             reading = asyncio.ensure_future(asyncio.to_thread(read))
             try:
                 for file in files[name]:
@@ -103,6 +101,18 @@ async def restore(
             ) from None
         raise
     return results
+
+
+async def add_live_purges(db: Client, moment: Moment, keyspaces: Iterable[str]) -> None:
+    """Tell the moment of the purges that the cluster remembers (B12). No backup has the newest ones."""
+    existing, since = (await db.map()).keyspaces, time_text(moment.time_ms - CLOCK_MARGIN_MS)
+    for name in [name for name in keyspaces if name in existing]:
+        try:
+            purges = await db.sql_arrow(_PURGES, [since], keyspace=name)
+        except BusKVError as error:  # a damaged keyspace must not block its own restore
+            moment.warn(f"keys of keyspace {name} that were purged after the newest backup may return: {error.message}")
+        else:
+            await asyncio.to_thread(moment.add_purges, name, purges)
 
 
 async def _abandon(db: Client, staged: Iterable[asyncio.Future[str]]) -> bool:

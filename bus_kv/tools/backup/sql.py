@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
@@ -16,17 +15,18 @@ from bus_kv.runtime.clock import time_text
 from bus_kv.sql.check import check
 from bus_kv.sql.result import ERRORS, QueryResult, as_failure
 from bus_kv.sql.views import connect
-from bus_kv.tools.backup.folder import DETAILS, BackupError, BackupRow, Damaged, Folder, Manifest, time_of
-from bus_kv.tools.backup.state import chains, require_keyspaces, state, without
+from bus_kv.tools.backup.folder import DETAILS, BackupError, Damaged, Folder, Manifest, is_purge, time_of
+from bus_kv.tools.backup.moment import Moment
+from bus_kv.tools.backup.state import without
 
 VIEWS = {name: DATA_VIEWS[name] for name in ("kv", "oplog")}
 GAPS_SHOWN = 5
-_DETAILED = frozenset(["client", *DETAILS]) - {"operation"}
+_DETAILED = frozenset(["client", *DETAILS]) - {"operation", "txn_id"}
 _STORED_AS = {"key_text": "key", "value_text": "value", "op": "operation", "client": "request_id"}
 
 
 class BackupQuery:
-    """One query over the state at a backup, and over the changes after the backup `since` up to it.
+    """One query over the state at a moment, and over the changes after the backup `since` up to it.
 
     `since` is an id, or a time in milliseconds that stands for the last backup up to it. `warn` receives a line for
     each way in which the view `oplog` is incomplete. `advance` receives the rows so far.
@@ -34,14 +34,14 @@ class BackupQuery:
 
     def __init__(
         self,
-        folder: Folder,
-        backup: Manifest,
+        moment: Moment,
         since: str | int | None,
         keyspace: str | None,
         warn: Callable[[str], None],
         advance: Callable[[int], None],
     ) -> None:
-        self._folder, self._backup, self._since, self._keyspace = folder, backup, since, keyspace
+        self._moment, self._since, self._keyspace = moment, since, keyspace
+        self._folder, self._backup = moment.folder, moment.next or moment.backup
         self._warn, self._advance = warn, advance
         self._lineage: list[Manifest] = []
         self._oplog_scans: list[set[str | None]] = []
@@ -64,7 +64,7 @@ class BackupQuery:
                     self._lineage = lineage(self._folder, self._backup, self._since, self._warn)
                 # The history of a keyspace outlasts it.
                 if self._keyspace and not any(self._keyspace in backup.keyspaces for backup in self._lineage):
-                    require_keyspaces(self._backup, [self._keyspace])
+                    self._moment.require([self._keyspace])
                 yield QueryResult(self._db, text, parameters)
             except ERRORS as error:
                 raise self._failure or as_failure(error) from None
@@ -99,12 +99,12 @@ class BackupQuery:
         """Yield the rows of a view for DuckDB. A condition `keyspace = …` spares the files of the others."""
         chosen = {self._keyspace, *[name for column, test, name in conditions if (column, test) == ("keyspace", "==")]}
         stored = {_STORED_AS.get(name, name) for name in schema.names}
-        backups, read = [self._backup], self._kv
+        keyspaces, read = {*self._moment.keyspaces}, self._kv
         if view == "oplog":
-            backups, read = self._lineage, self._oplog
+            keyspaces, read = {name for backup in self._lineage for name in backup.keyspaces}, self._oplog
             self._oplog_scans.append(chosen)
         try:
-            for keyspace in sorted({name for backup in backups for name in backup.keyspaces}):
+            for keyspace in sorted(keyspaces):
                 for rows in read(keyspace, stored) if chosen <= {None, keyspace} else ():
                     if self._failure:
                         raise self._failure
@@ -116,30 +116,23 @@ class BackupQuery:
             raise
 
     def _kv(self, keyspace: str, columns: set[str]) -> Iterator[Any]:
-        folder, backup = self._folder, self._backup
-        if (base := backup.keyspaces[keyspace].base) != backup.id:
-            folder.preload([id for id in self._ids if base <= id < backup.id])
-        for rows in state(folder, chains(folder, backup, [keyspace])[keyspace], has_values="value" in columns):
-            has_expired = pc.less_equal(rows["expires_at"].cast(pa.int64()), backup.time_ms).fill_null(False)
+        for rows in self._moment.state(keyspace, has_values="value" in columns):
+            has_expired = pc.less_equal(rows["expires_at"].cast(pa.int64()), self._moment.time_ms).fill_null(False)
             yield without(rows, has_expired)
 
     def _oplog(self, keyspace: str, columns: set[str]) -> Iterator[Any]:
         """Yield the changes of each file, from the newest file to the oldest. So a purge precedes what it hides."""
-        saved = [backup.keyspaces[keyspace] for backup in self._lineage if keyspace in backup.keyspaces]
-        files = [file for own in saved for file in reversed(own.history + own.files) if file.changes]
+        files = {file: backup for backup in self._lineage for file in reversed(backup.changes(keyspace))}
         needs_details, purged = not _DETAILED.isdisjoint(columns), set[bytes]()
-        wanted = {"key", "op", "operation", "outcome"} | columns & {*BackupRow._fields, *DETAILS}
-        for rows in self._folder.read_tables(files, sorted(wanted)):
-            if purged or pc.any(pc.or_kleene(*[pc.equal(rows[c], "purge") for c in ("op", "operation")])).as_py():
-                rows = _unpurged(rows, purged)
-            # Omit the records of an export, and the purges after a cut, which the next backup has as changes.
-            rows = without(rows, pc.is_null(rows["operation"]))
+        wanted = {"key", "op", "operation", "outcome", "epoch", "seq", "time"}
+        wanted |= columns & {"value", "expires_at", *DETAILS}
+        for file, rows in zip(files, self._folder.read_tables([*files], sorted(wanted)), strict=True):
+            is_shown = self._moment.has(files[file], file, rows)
+            if purged or pc.any(is_purge(rows)).as_py():
+                is_shown = pc.and_(is_shown, _is_unpurged(rows, purged))
+            rows = self._moment.unpurged(keyspace, without(rows, pc.invert(is_shown)))
             self._lacks_details |= needs_details and rows["outcome"].null_count > 0
             yield rows
-
-    @cached_property
-    def _ids(self) -> list[str]:
-        return self._folder.ids()
 
 
 def lineage(folder: Folder, backup: Manifest, since: str | int | None, warn: Callable[[str], None]) -> list[Manifest]:
@@ -171,14 +164,14 @@ def lineage(folder: Folder, backup: Manifest, since: str | int | None, warn: Cal
     return found
 
 
-def _unpurged(rows: Any, purged: set[bytes]) -> Any:
-    """Return the rows that no later purge hides, as on the nodes. Add the purges among them to `purged`."""
+def _is_unpurged(rows: Any, purged: set[bytes]) -> Any:
+    """Return a mask of the rows that no later purge hides, as on the nodes. Add the purges among them to `purged`."""
     kept = []
-    for key, op, operation in zip(*[reversed(rows[c].to_pylist()) for c in ("key", "op", "operation")], strict=True):
-        if is_purge := "purge" in (op, operation):
+    for key, purges in zip(reversed(rows["key"].to_pylist()), reversed(is_purge(rows).to_pylist()), strict=True):
+        if purges:
             purged.add(key)
-        kept.append(is_purge or key not in purged)
-    return rows.filter(pa.array(kept[::-1], pa.bool_()))
+        kept.append(purges or key not in purged)
+    return pa.array(kept[::-1], pa.bool_())
 
 
 def _column(rows: Any, keyspace: str, column: Any) -> Any:

@@ -41,13 +41,16 @@ def chains(folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()) 
     return files
 
 
-def state(folder: Folder, chain: list[DataFile], has_values: bool = True) -> Iterator[Any]:
+def state(
+    folder: Folder, chain: list[DataFile], has_values: bool = True, select: Callable[[DataFile, Any], Any] | None = None
+) -> Iterator[Any]:
     """Yield, for each file of a chain, an Arrow table with its rows that are the current value of their key.
 
     The rows are read from the newest to the oldest, so the first row of a key decides. The export of a full backup
     comes before all changes, and has each key once. So only the keys that have changed since then are kept in memory.
     Refreshes follow the changes of their backup, so they are known before the rows that they extend.
     In the result, `time` is the time of the write for every row, if the backup knows it.
+    `select` returns the rows of a file that count.
     """
     later: dict[bytes, tuple[int, int]] = {}
     refreshed: dict[tuple[bytes, int, int], int] = {}
@@ -55,6 +58,7 @@ def state(folder: Folder, chain: list[DataFile], has_values: bool = True) -> Ite
     for file, rows in zip(chain, folder.read_tables(chain, [*wanted, "written_at"]), strict=True):
         if not has_values:
             rows = rows.add_column(1, "value", pa.nulls(len(rows), pa.binary()))
+        rows = select(file, rows) if select else rows
         is_change, is_refresh = pc.is_valid(rows["time"]), pc.equal(rows["op"], "refresh")
         times = pc.coalesce(rows["time"], rows["written_at"])
         rows = rows.drop_columns(["time", "written_at"]).append_column("time", times)

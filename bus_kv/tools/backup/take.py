@@ -32,6 +32,7 @@ from bus_kv.tools.backup.folder import (
     DataFile,
     Folder,
     Manifest,
+    Options,
     Saved,
     backup_id,
     table_of_changes,
@@ -140,7 +141,7 @@ class Backup:
             time_ms = max(time_ms, time_of(self._previous.id) + 1)  # a clock may go back
         id = backup_id(time_ms, self._run)
         keyspaces = {name: self._saved(id, self._streams[name]) for name in sorted(self._streams)}
-        manifest = Manifest(id, time_ms, bus_kv.__version__, keyspaces)
+        manifest = Manifest(id, time_ms, bus_kv.__version__, keyspaces, options=Options([*self._wanted], self._details))
         if self._previous is not None:  # the history of a folder begins wherever its first backup finds it
             gaps = {name: "it was deleted" for name in self._previous.keyspaces if name not in keyspaces}
             gaps |= {name: stream.gap for name, stream in self._streams.items() if stream.gap}
@@ -148,7 +149,9 @@ class Backup:
         # The files stay if this fails, because the manifest may have been stored all the same.
         await asyncio.to_thread(self._folder.commit, manifest)
         for name, reason in manifest.gaps.items():
-            self._note(f"SQL over these backups may lack some changes of keyspace {name}: {reason}")
+            self._note(
+                f"keyspace {name} is not covered since the last backup, because some changes are missing: {reason}"
+            )
         completed = [(name, Cursor.decode(saved.cursor).identity, time_ms) for name, saved in keyspaces.items()]
         try:
             async with asyncio.timeout(REPORT_S):
@@ -286,35 +289,18 @@ class Backup:
             point = point_at(end.subranges, end.prefix + position_of(policy, change.key))
             return change.version <= log_position(point or BEGINNING)
 
-        watch = self._db.watch(keyspace=name, since=since, details=self._details)
-        async for changes in self._changes_until(name, watch, end):
+        watch = self._db.watch(keyspace=name, since=since, details=True)
+        async for changes in changes_until(self._db, name, watch, end):
             inside = [*filter(is_inside, changes)]
             rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
+            known = [c.details or {} for c in inside]
             if self._details:
-                known = [c.details or {} for c in inside]
                 details = {c: [own.get("op" if c == "operation" else c) for own in known] for c in DETAILS}
             else:
                 details = {"operation": ["purge" if c.purged else c.op for c in inside]}
+                details["txn_id"] = [own.get("txn_id") for own in known]
             await self._add(files, table_of_changes(name, rows, **details))
         return watch.cursor
-
-    async def _changes_until(self, keyspace: str, watch: Watch, end: Cursor) -> AsyncIterator[list[Change]]:
-        """Yield pages of changes until the watch has passed `end` in every range. Raises BusKVError."""
-        watch.page_size, pause_s = SCAN_LIMIT_MAX, 0.0
-        for poll in count(1):
-            if _has_reached(Cursor.decode(watch.cursor or ""), end):
-                return
-            # A watch never passes the cut in a range that has lost its shard since, and may not fail there.
-            if poll % CHECK_CUT_POLLS == 0 and not _has_reached(await self._now(keyspace), end):
-                raise CursorTooOld("one of its shards was deleted")
-            await asyncio.sleep(pause_s)
-            changes = await watch.fetch(0)
-            yield changes
-            # A replica may learn of the last commits only with the next keepalive.
-            pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
-
-    async def _now(self, keyspace: str) -> Cursor:
-        return Cursor.decode((await self._db.watch(keyspace=keyspace)).cursor or "")
 
     async def _purges_after(self, keyspace: str, cursor: str) -> list[BackupRow]:
         """Return the purges between a cut and now. Only they can have removed a change that was not read yet (E4)."""
@@ -322,7 +308,7 @@ class Backup:
         watch = await self._db.watch(keyspace=keyspace, since=cursor, keys_only=True)
         return [
             BackupRow(c.key, None, "purge", *c.version, None, c.time_ms)
-            async for changes in self._changes_until(keyspace, watch, await self._now(keyspace))
+            async for changes in changes_until(self._db, keyspace, watch, await cursor_now(self._db, keyspace))
             for c in changes
             if c.purged
         ]
@@ -368,6 +354,37 @@ class Backup:
             chain=chain,
             history=stream.history.written,
         )
+
+
+async def changes_until(db: Client, keyspace: str, watch: Watch, end: Cursor) -> AsyncIterator[list[Change]]:
+    """Yield pages of changes until the watch has passed `end` in every range. Raises BusKVError."""
+    watch.page_size, pause_s = SCAN_LIMIT_MAX, 0.0
+    for poll in count(1):
+        if _has_reached(Cursor.decode(watch.cursor or ""), end):
+            return
+        # A watch never passes the cut in a range that has lost its shard since, and may not fail there.
+        if poll % CHECK_CUT_POLLS == 0 and not _has_reached(await cursor_now(db, keyspace), end):
+            raise CursorTooOld("one of its shards was deleted")
+        await asyncio.sleep(pause_s)
+        changes = await watch.fetch(0)
+        yield changes
+        # A replica may learn of the last commits only with the next keepalive.
+        pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
+
+
+async def cursor_now(db: Client, keyspace: str) -> Cursor:
+    return Cursor.decode((await db.watch(keyspace=keyspace)).cursor or "")
+
+
+async def take_next(
+    db: Client, folder: Folder, note: Callable[[str], None], advance: Callable[[int], None]
+) -> Manifest:
+    """Take a backup with the options of the newest one, so that the folder's own schedule can continue it."""
+    newest = await asyncio.to_thread(folder.find)
+    options, existing = newest.options or Options([*newest.keyspaces], details=False), (await db.map()).keyspaces
+    backup = Backup(db, folder, note, details=options.details)
+    await backup.plan([name for name in options.keyspaces if name in existing] or options.keyspaces)
+    return await backup.take(advance)
 
 
 def _resumed(saved: Saved | None, end: Cursor) -> tuple[str, str | None]:

@@ -8,10 +8,12 @@ import re
 import signal
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
@@ -24,11 +26,12 @@ from bus_kv.runtime.clock import time_text
 from bus_kv.runtime.process import FAILED, OK
 from bus_kv.tools.cli.command import PATIENT, Call, CommandFailed, UsageError, confirm, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import duration, duration_ms
-from bus_kv.tools.cli.output import ids_text
+from bus_kv.tools.cli.output import ids_text, show
 from bus_kv.tools.cli.progress import counting_bar
 
 if TYPE_CHECKING:
     from bus_kv.tools.backup.folder import Folder, Manifest
+    from bus_kv.tools.backup.moment import Moment
     from bus_kv.tools.backup.take import Backup
 
 RETRY_S = 60.0
@@ -41,19 +44,32 @@ At = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
-        show_default="the newest",
-        help="the last backup up to a time (2026-03-01T14:05Z; local without a zone) or an age (2h), or a backup's id",
+        show_default="the newest backup",
+        help="a time (2026-03-01T14:05:30.250Z; local without a zone), an age (2h), or a backup's id",
+    ),
+]
+KeyFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", show_default="the key in BUS_KV_BACKUP_KEY, if any", help="the key that encrypts the backups"
     ),
 ]
 
 
 @contextmanager
-def opened(location: str, remedy: str = "choose an intact backup with --at") -> Iterator[Folder]:
+def opened(location: str, key_file: Path | None, remedy: str = "choose an intact backup with --at") -> Iterator[Folder]:
     """Open a folder of backups, and report its errors like those of other files."""
-    from bus_kv.tools.backup.folder import BackupError, Damaged, Folder
+    from bus_kv.tools.backup.encryption import EncryptionKey
+    from bus_kv.tools.backup.folder import BackupError, Damaged, Folder, WrongKey
 
     try:
-        yield Folder(location)
+        key = EncryptionKey.load(key_file)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    try:
+        yield Folder(location, key)
+    except WrongKey as error:
+        raise CommandFailed("WRONG_KEY", str(error)) from None
     except Damaged as error:
         raise CommandFailed("DAMAGED", f"{error}: see `bus-kv backup verify`, and {remedy}") from None
     except BackupError as error:
@@ -80,6 +96,13 @@ def moment(text: str | None, option: str = "--at") -> str | int | None:
         raise UsageError(f"{option} {text!r} is not {forms}") from None
 
 
+async def moment_in(call: Call, folder: Folder, at: str | int | None) -> Moment:
+    from bus_kv.tools.backup.moment import Moment
+
+    # Not in a daemon thread: DuckDB aborts a process that exits during a query.
+    return await asyncio.to_thread(Moment, folder, at, call.out.warning)
+
+
 async def backup_create(
     call: Call,
     location: Location,
@@ -88,7 +111,7 @@ async def backup_create(
     every: Annotated[int | None, duration("repeat at this interval until stopped")] = None,
     keep: Annotated[int | None, duration("delete the backups that are older than this")] = None,
     details: Annotated[
-        bool, typer.Option("--details", help="save the request, transaction, trace and outcome of each change")
+        bool, typer.Option("--details", help="save the request, trace and outcome of each change")
     ] = False,
     history: Annotated[
         Literal["new", "all", "none"],
@@ -97,25 +120,28 @@ async def backup_create(
             "in an empty folder also all that the nodes have (all), or none"
         ),
     ] = "new",
+    key_file: KeyFile = None,
 ) -> None:
     """Back up the cluster while it runs. This is also what `bus-kv backup FOLDER` does.
 
     A backup is one moment of all keyspaces, with no transaction half in it. The first one has all values. Later
     ones have the changes since, until a new full backup is smaller. Writes pause for a few milliseconds.
 
-    --details and --history matter only to the view oplog of `bus-kv sql --from`.
+    The changes let `restore --at` choose any time between two backups. --details matters only to the view oplog of
+    `bus-kv sql --from`. With a key, all files are encrypted; `openssl rand -hex 32` creates one.
 
     - `bus-kv backup /var/backups/bus_kv`
     - `bus-kv backup s3://bucket/bus_kv --every 60s --keep 7d`
     - `bus-kv backup s3://bucket/history --every 1h --keep 365d --details`
+    - `bus-kv backup s3://bucket/secret --key-file /etc/bus-kv/backup.key`
     """
-    from bus_kv.tools.backup.folder import BackupError
+    from bus_kv.tools.backup.folder import BackupError, WrongKey
     from bus_kv.tools.backup.take import Backup
 
     if every == 0:
         raise UsageError("--every must be more than 0")
     task = stop_on_sigterm()
-    with opened(location) as folder:
+    with opened(location, key_file) as folder:
         new_backup = partial(Backup, folder=folder, note=call.out.warning, details=details, history=history)
         with suppress(BackupError):  # the backup reports it, and --every must outlast it
             if history == "all" and len(await in_thread(folder.ids)) > 0:
@@ -129,6 +155,8 @@ async def backup_create(
                 try:
                     await _back_up(call, folder, new_backup, keyspace or [], full, keep)
                     full = False
+                except WrongKey:
+                    raise
                 except (BusKVError, BackupError, CommandFailed) as error:
                     reason = str(getattr(error, "message", error)).removesuffix("; send it again")
                     call.out.warning(f"this backup has failed, and is tried again: {reason}")
@@ -146,7 +174,7 @@ async def _back_up(
     full: bool,
     keep_ms: int | None,
 ) -> None:
-    from bus_kv.tools.backup.folder import BackupError
+    from bus_kv.tools.backup.folder import BackupError, WrongKey
     from bus_kv.tools.backup.history import prune
 
     async def delete_old() -> None:
@@ -161,14 +189,15 @@ async def _back_up(
         in_full = await backup.plan(keyspaces, full=full)
         shards = {s.id for s in (await db.map()).shards if s.keyspace in in_full}
         keys = sum(s.keys or 0 for s in (await db.stats()).shards if s.id in shards)
-        with counting_bar(call, "rows") as show:
-            return await backup.take(lambda rows: show(rows, keys))
+        with counting_bar(call, "rows") as advance:
+            return await backup.take(lambda rows: advance(rows, keys))
 
     started_s = time.monotonic()
     try:
         manifest = await call.with_client(take, PATIENT)
-    except BackupError:
-        await delete_old()  # the disk may be full
+    except BackupError as error:
+        if not isinstance(error, WrongKey):
+            await delete_old()  # the disk may be full
         raise
     seconds, taken = time.monotonic() - started_s, described(manifest)
     call.out.document({**unshaped(taken), "seconds": round(seconds, 3)})
@@ -185,6 +214,12 @@ class BackupSummary(Struct, omit_defaults=True):
     bytes: int | None = None
     gaps: list[str] = []
     """The keyspaces that may lack changes since the last backup."""
+
+
+class CoveredPeriod(Struct):
+    start: str
+    end: str
+    keyspaces: list[str]
 
 
 def described(manifest: Manifest) -> BackupSummary:
@@ -205,13 +240,18 @@ async def backup_list(
     location: Location,
     last: Annotated[int, typer.Option(min=1, help="number of backups")] = 20,
     max_age: Annotated[int | None, duration("fail if the newest backup is older")] = None,
+    key_file: KeyFile = None,
 ) -> int:
-    """List the newest backups in a folder. No cluster is needed.
+    """List the newest backups in a folder, and the periods that it covers. No cluster is needed.
 
     The kind is `full`, `incremental`, or `mixed` if it is full for only some of the keyspaces. `gaps` names the
-    keyspaces whose changes since the backup before are incomplete. That concerns only `bus-kv sql --from`.
+    keyspaces whose changes since the backup before are incomplete.
+
+    --at of restore, dump and sql takes any time in a covered period. The periods need all manifests, so a check
+    with --max-age leaves them out.
     """
     from bus_kv.tools.backup.folder import Damaged, time_of
+    from bus_kv.tools.backup.moment import covered_periods
 
     def describe(folder: Folder, id: str) -> BackupSummary:
         try:
@@ -219,10 +259,12 @@ async def backup_list(
         except Damaged:
             return BackupSummary(id, time_text(time_of(id)), "damaged", keyspaces=[])
 
-    with opened(location) as folder:
+    with opened(location, key_file) as folder:
         ids = await in_thread(folder.require_ids)
         backups = await in_thread(lambda: [describe(folder, id) for id in ids[-last:]])
-    call.out.document({"backups": backups, "count": len(ids)})
+        periods = await in_thread(lambda: covered_periods(folder, ids)) if max_age is None else None
+    covered = periods and [CoveredPeriod(time_text(start), time_text(end), names) for start, end, names in periods]
+    call.out.document({"backups": backups, "count": len(ids), "covered": covered})
     call.out.table(
         ["id", "time", "kind", "rows", "bytes", "keyspaces", "gaps"],
         [
@@ -232,6 +274,11 @@ async def backup_list(
     )
     if len(ids) > last:
         call.out.note(f"{len(ids):,} backups since {time_text(time_of(ids[0]))}; see --last")
+    if covered:
+        call.out.line()
+        call.out.table(["covered from", "to", "keyspaces"], [[p.start, p.end, ids_text(p.keyspaces)] for p in covered])
+    elif covered is not None:
+        call.out.note("no period is covered: --at can choose only the backups themselves")
     age_ms = time.time() * 1000 - time_of(ids[-1])
     is_damaged = backups[-1].kind == "damaged"
     if max_age is not None and (is_damaged or abs(age_ms) > max_age):
@@ -245,8 +292,10 @@ async def backup_verify(
     call: Call,
     location: Location,
     at: Annotated[
-        str | None, typer.Option(metavar="TIME", show_default="all", help="only this backup: see restore --at")
+        str | None,
+        typer.Option(metavar="TIME", show_default="all", help="only the backup with this id, or the last up to a time"),
     ] = None,
+    key_file: KeyFile = None,
 ) -> int:
     """Check every file against its checksum, and build the newest state as a restore would. No cluster is needed.
 
@@ -254,9 +303,9 @@ async def backup_verify(
     """
     from bus_kv.tools.backup.state import verify
 
-    with opened(location) as folder, counting_bar(call, "bytes") as show:
+    with opened(location, key_file) as folder, counting_bar(call, "bytes") as advance:
         ids = await in_thread(lambda: [folder.find(moment(at)).id] if at else folder.require_ids())
-        keys, problems, intact = await in_thread(lambda: verify(folder, ids, show))
+        keys, problems, intact = await in_thread(lambda: verify(folder, ids, advance))
     call.out.document({"backups": len(ids), "newest": ids[-1], "keys": keys, "problems": problems, "intact": intact})
     for problem in problems:
         call.out.line(problem)
@@ -281,38 +330,129 @@ async def restore(
         bool, typer.Option("--replace", help="replace keyspaces that exist, with all their keys")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="do not ask before replacing")] = False,
+    until: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="put back only the keys that have changed between --at and this time"),
+    ] = None,
+    prefix: Annotated[str | None, typer.Option(help="with --until: the keys with this prefix; '' for all")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="with --until: only show what would change")] = False,
+    key_file: KeyFile = None,
 ) -> None:
-    """Restore keyspaces from a backup into a running cluster of any size.
+    """Restore keyspaces as they were at a backup or at any covered time, into a running cluster of any size.
 
     The keyspaces are filled in hiding and then appear together. If the command fails, nothing has changed, unless
     it reports OUTCOME_UNKNOWN. Keys keep their expiry times and get new, higher versions. Keyspaces that are not in
-    the backup stay as they are.
+    the backup stay as they are. For a time after the newest backup, the command first takes another one.
+
+    With --until, it undoes a mistake in the live keyspace: the keys that have changed between the two times get
+    the state that they had at --at, one by one. It leaves alone the keys that were written later, and names them.
+    It is safe to repeat.
 
     - `bus-kv restore /var/backups/bus_kv`
     - `bus-kv restore s3://bucket/bus_kv --at 2h --keyspace orders --as orders-before`
-    - `bus-kv restore s3://bucket/bus_kv --at 2026-03-01T14:05Z --keyspace orders --replace`
+    - `bus-kv restore s3://bucket/bus_kv --at 2026-03-01T14:05:30Z --keyspace orders --replace`
+    - `bus-kv restore s3://bucket/bus_kv --at 10m --until 8m --prefix orders/ --dry-run`
     """
     from bus_kv.tools.backup.restore import restore
 
-    when = moment(at)
-    with opened(location) as folder:
-        manifest = await in_thread(lambda: folder.find(when))
-        sources = keyspace or [*manifest.keyspaces]
+    start, end = moment(at), moment(until, "--until")
+    if end is None and (prefix is not None or dry_run):
+        raise UsageError(f"{'--dry-run' if dry_run else '--prefix'} needs --until")
+    if end is not None:
+        if start is None or prefix is None:
+            raise UsageError("--until needs --at, and --prefix; for all keys, pass --prefix ''")
+        if name is not None or replace:
+            raise UsageError("--until changes keys of the live keyspace: leave out --as and --replace")
+        stop_on_sigterm()
+        with opened(location, key_file) as folder:
+            await _revert(call, folder, start, end, keyspace or [], os.fsencode(prefix), dry_run)
+        return
+    with opened(location, key_file) as folder:
+        chosen = await moment_in(call, folder, await _covered(call, folder, start) if start else None)
+        sources = keyspace or [*chosen.keyspaces]
         if name is not None and len(sources) > 1:
             raise UsageError(f"--as needs one --keyspace of {ids_text(sources)}")
+        chosen.require(sources)
         names = {source: source if name is None else name for source in sources}
-        taken = time_text(manifest.time_ms)
+        time_chosen = time_text(chosen.time_ms)
         if replace and not yes:
-            confirm(f"Replace all keys of {ids_text([*names.values()])} by those of {taken}?")
+            confirm(f"Replace all keys of {ids_text([*names.values()])} by those of {time_chosen}?")
         stop_on_sigterm()
         started_s = time.monotonic()
-        with counting_bar(call, "rows") as show:
+        with counting_bar(call, "rows") as advance:
             results = await call.with_client(
-                lambda db: restore(db, folder, manifest, names, replace=replace, advance=show), PATIENT
+                lambda db: restore(db, chosen, names, replace=replace, advance=advance), PATIENT
             )
-    seconds = time.monotonic() - started_s
-    call.out.document({"id": manifest.id, "time": taken, "keyspaces": results, "seconds": round(seconds, 3)})
+    seconds, id = time.monotonic() - started_s, (chosen.next or chosen.backup).id
+    call.out.document({"id": id, "time": time_chosen, "keyspaces": results, "seconds": round(seconds, 3)})
     for target, result in results.items():
         expired = f"; {result.expired:,} more have expired since" if result.expired else ""
         call.out.line(f"keyspace {target}: {result.keys:,} keys{expired}")
-    call.out.line(f"restored backup {manifest.id} in {seconds:,.1f} s")
+    call.out.line(f"restored {chosen} in {seconds:,.1f} s")
+
+
+async def _covered(call: Call, folder: Folder, at: str | int) -> str | int:
+    """Take a backup if the newest one is before this time. Return the time."""
+    from bus_kv.tools.backup.folder import BackupError, WrongKey, time_of
+    from bus_kv.tools.backup.take import AHEAD_MS_MAX, take_next
+
+    newest_ms, now_ms = time_of((await in_thread(folder.require_ids))[-1]), round(time.time() * 1000)
+    if isinstance(at, str) or at <= newest_ms:
+        return at
+    if at > now_ms + AHEAD_MS_MAX:
+        raise UsageError(f"{time_text(at)} is in the future: check the time and its zone")
+    missing = f"the backups reach only to {time_text(newest_ms)}"
+    call.out.note(f"{missing}: taking the next one")
+    try:
+        with counting_bar(call, "rows") as advance:
+            take = partial(take_next, folder=folder, note=call.out.warning, advance=lambda rows: advance(rows, None))
+            taken = await call.with_client(take, PATIENT)
+    except WrongKey:
+        raise
+    except (BusKVError, BackupError) as error:
+        reason = getattr(error, "message", error)
+        raise BackupError(f"{missing}, so choose a time up to there; the next one has failed: {reason}") from None
+    # If the cluster's clock is behind this one, the backup is later than the time although its date is earlier.
+    return min(at, taken.time_ms) if at <= now_ms else at
+
+
+async def _revert(
+    call: Call, folder: Folder, at: str | int, until: str | int, keyspaces: list[str], prefix: bytes, is_dry: bool
+) -> None:
+    from bus_kv.tools.backup.revert import Revert
+
+    until = await _covered(call, folder, until)
+    revert = await asyncio.to_thread(Revert, folder, at, until, keyspaces, prefix, call.out.warning)
+    changed = [name for name, keys in revert.keys.items() if keys]
+    if len(changed) > 1 and not keyspaces:
+        raise UsageError(f"such keys have changed in the keyspaces {ids_text(changed)}: choose with --keyspace")
+    would = "would be " if is_dry else ""
+    words = {
+        "put": f"{would}put back",
+        "deleted": f"{would}deleted",
+        "unchanged": "already as before",
+        "expired": "expired since",
+        "left_alone": "left alone (written later)",
+    }
+    counts = {name: Counter(dict.fromkeys(words, 0)) for name in changed}
+    named: list[dict[str, object]] = []
+
+    async def run(db: Client) -> None:
+        for name in changed:
+            async for key, outcome in revert.run(db, name, is_dry):
+                counts[name][outcome] += 1
+                if outcome == "left_alone" or (is_dry and outcome in ("put", "deleted")):
+                    call.out.line(f"{words[outcome]}: {show(key)}")
+                    if call.out.as_json:
+                        named.append({"keyspace": name, "key": key, "outcome": outcome})
+            call.out.line(f"keyspace {name}: {', '.join(f'{counts[name][o]:,} {words[o]}' for o in words)}")
+
+    try:
+        await call.with_client(run, PATIENT)
+    except BaseException:
+        if done := sum(own["put"] + own["deleted"] for own in counts.values() if not is_dry):
+            call.out.warning(f"{done:,} keys are back so far: repeat the command with the same times for the others")
+        raise
+    start, end = time_text(revert.start.time_ms), time_text(revert.end.time_ms)
+    call.out.document({"time": start, "until": end, "dry_run": is_dry, "keyspaces": counts, "keys": named})
+    call.out.line(f"{'these are the' if changed else 'there are no such'} keys that changed between {start} and {end}")

@@ -38,12 +38,13 @@ async def dump(
         str | None, typer.Option("--from", metavar="FOLDER", help="read a backup, not the cluster")
     ] = None,
     at: backup.At = None,
+    key_file: backup.KeyFile = None,
 ) -> None:
     """Write all keys as JSON lines, with their values, expiry times and keyspaces. `bus-kv load` reads them back.
 
     A dump reads by scans, so it is not one moment. A key that is not written meanwhile appears exactly once. A write
     during the dump may or may not appear, and a transaction may appear in part. History is not included. A dump of
-    a backup (--from) is one moment, and needs no cluster.
+    backups (--from) is one moment, which --at chooses, and needs no cluster.
 
     --output replaces the file only when the dump is complete. `bus-kv load` recognizes a dump that was cut off.
 
@@ -51,15 +52,15 @@ async def dump(
     - `bus-kv dump --keyspace orders | gzip > orders.jsonl.gz`
     - `bus-kv dump --nats nats://old:4222 | bus-kv load - --nats nats://new:4222`
     """
-    if at is not None and source is None:
-        raise UsageError("--at chooses a backup, so it needs --from")
+    if source is None and (at is not None or key_file):
+        raise UsageError(f"{'--key-file' if key_file else '--at'} is for backups, so it needs --from")
     stop_on_sigterm()
     started_s = perf_counter()
     with _opened(output) as writer:
         if source is None:
             await call.with_client(lambda db: _from_cluster(call, writer, db, keyspace or []), PATIENT)
         else:
-            await _from_backup(call, writer, source, at, keyspace or [])
+            await _from_backup(call, writer, source, key_file, at, keyspace or [])
     rows, seconds = writer.rows, perf_counter() - started_s
     if output is not None:
         call.out.document({"file": str(output), "rows": rows, "seconds": round(seconds, 3)})
@@ -93,21 +94,22 @@ async def write_dump(call: Call, writer: DumpWriter, contents: Contents, rows: A
     await in_thread(writer.end)
 
 
-async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | None, names: list[str]) -> None:
+async def _from_backup(
+    call: Call, writer: DumpWriter, location: str, key_file: Path | None, at: str | None, names: list[str]
+) -> None:
     from bus_kv.tools.backup.folder import rows_of
-    from bus_kv.tools.backup.state import chains, state
 
     async def rows() -> AsyncIterator[DumpRow]:
         for name, chain in files.items():
-            reader = state(folder, chain)
+            reader = await in_thread(partial(moment.state, name))
             for _ in chain:
                 for row in rows_of(await in_thread(reader.__next__)):
                     yield DumpRow(name, row.key, row.value or b"", (row.epoch, row.seq), row.expires_at)
 
-    with backup.opened(location) as folder:
-        manifest = await in_thread(lambda: folder.find(backup.moment(at)))
-        files = await in_thread(lambda: chains(folder, manifest, names))
-        keyspaces = {name: _dumped(saved, saved.shards) for name, saved in manifest.keyspaces.items() if name in files}
+    with backup.opened(location, key_file) as folder:
+        moment = await backup.moment_in(call, folder, backup.moment(at))
+        files = await in_thread(lambda: {name: moment.files(name) for name in names or moment.keyspaces})
+        keyspaces = {name: _dumped(saved, saved.shards) for name, saved in moment.keyspaces.items() if name in files}
         estimate = sum(file.rows for chain in files.values() for file in chain)
         await write_dump(call, writer, Contents(keyspaces, estimate), rows())
 

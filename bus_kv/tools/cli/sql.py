@@ -7,6 +7,7 @@ import io
 import json
 import sys
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from traceback import clear_frames
 from typing import IO, TYPE_CHECKING, Annotated
@@ -16,7 +17,6 @@ import typer
 from bus_kv.client.results import Rows
 from bus_kv.errors import SqlFailed
 from bus_kv.protocol.sql import Parameters, parse_parameters
-from bus_kv.runtime.clock import time_text
 from bus_kv.tools.cli import backup
 from bus_kv.tools.cli.command import Call, UsageError, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.formats import OutputFormat, whole_output, write_csv, write_parquet, write_table
@@ -49,8 +49,11 @@ async def sql(
     at: backup.At = None,
     since: Annotated[
         str | None,
-        typer.Option(metavar="TIME", show_default="the oldest", help="oplog begins at this backup, chosen like --at"),
+        typer.Option(
+            metavar="TIME", show_default="the oldest", help="oplog begins at this backup, or the last up to this time"
+        ),
     ] = None,
+    key_file: backup.KeyFile = None,
 ) -> None:
     """Run a SELECT over the data, operations and transactions of the whole cluster.
 
@@ -72,7 +75,7 @@ async def sql(
     hex. A table shortens long values. Parquet keeps the SQL types.
 
     With --from, the query runs in this process over the files of `bus-kv backup`, and needs no cluster. kv is then the
-    state at one backup, and oplog has the changes up to it. The other views do not exist there.
+    state at the moment --at, and oplog has the changes up to it. The other views do not exist there.
 
     - `bus-kv sql "SELECT count(*) FROM kv"`
     - `bus-kv sql 'SELECT value_text FROM kv WHERE key_text = $key' --param key=apple`
@@ -86,8 +89,8 @@ async def sql(
         raise UsageError(f"--json and --format {format} cannot be combined")
     if format == "parquet" and sys.stdout.isatty():
         raise UsageError("Parquet is binary: redirect the output, as in > result.parquet")
-    if source is None and (at or since):
-        raise UsageError(f"--{'at' if at else 'since'} chooses a backup, so it needs --from")
+    if source is None and (at or since or key_file):
+        raise UsageError(f"--{'at' if at else 'since' if since else 'key-file'} is for backups, so it needs --from")
     values = _parameters(param or [], parameters)
     call.out.as_json |= format == "json"
     try:
@@ -95,7 +98,7 @@ async def sql(
     except UnicodeDecodeError:
         raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
     if source is not None:
-        await _over_backups(call, source, at, since, keyspace, text, values, format)
+        await _over_backups(call, source, key_file, at, since, keyspace, text, values, format)
     elif format == "parquet":
         table = await call.with_client(lambda db: db.sql_arrow(text, values, keyspace=keyspace))
         with whole_output() as sink:
@@ -116,6 +119,7 @@ def _show(call: Call, found: Rows, format: OutputFormat) -> None:
 async def _over_backups(
     call: Call,
     location: str,
+    key_file: Path | None,
     at: str | None,
     since: str | None,
     keyspace: str | None,
@@ -137,13 +141,18 @@ async def _over_backups(
     last, first = backup.moment(at), backup.moment(since, "--since")
     stop_on_sigterm()
     with ExitStack() as stack:
-        folder = stack.enter_context(backup.opened(location, "choose intact backups with --at and --since"))
-        manifest = await in_thread(lambda: folder.find(last))
+        folder = stack.enter_context(backup.opened(location, key_file, "choose intact backups with --at and --since"))
+        moment = await backup.moment_in(call, folder, last)
         spill, sink = "", stack.enter_context(whole_output())
-        with suppress(OSError):  # on a read-only machine, the query must fit into memory
-            spill = stack.enter_context(TemporaryDirectory(prefix="bus-kv-", ignore_cleanup_errors=True))
+        # The query must fit into memory on a read-only machine, and if its rows must not reach a disk in the clear.
+        with suppress(OSError):
+            spill = (
+                ""
+                if folder.key
+                else stack.enter_context(TemporaryDirectory(prefix="bus-kv-", ignore_cleanup_errors=True))
+            )
         show = stack.enter_context(counting_bar(call, "rows"))
-        query = BackupQuery(folder, manifest, first, keyspace, call.out.warning, lambda rows: show(rows, None))
+        query = BackupQuery(moment, first, keyspace, call.out.warning, lambda rows: show(rows, None))
         running = asyncio.ensure_future(in_thread(run))
         try:
             found = await asyncio.shield(running)
@@ -156,7 +165,7 @@ async def _over_backups(
             raise
     if found is not None:
         _show(call, found, format)
-    call.out.note(f"backup {manifest.id} of {time_text(manifest.time_ms)}")
+    call.out.note(str(moment))
 
 
 def _collect(result: QueryResult, format: OutputFormat, sink: IO[bytes]) -> Rows | None:

@@ -13,6 +13,7 @@ from bus_kv import Client, LockTimeout
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import Knobs
 from bus_kv.tools.backup.folder import Folder
+from bus_kv.tools.backup.moment import Moment
 from bus_kv.tools.backup.restore import restore
 from bus_kv.tools.backup.take import Backup
 from tests.clients.programs import LANGUAGES, call, connected
@@ -96,7 +97,7 @@ async def back_up(db: Client, space: str, path: Path) -> None:
 
 async def replace(db: Client, space: str, path: Path) -> None:
     folder = Folder(str(path))
-    await restore(db, folder, folder.find(), {space: space}, replace=True, advance=lambda *_: None)
+    await restore(db, Moment(folder, None, print), {space: space}, replace=True, advance=lambda *_: None)
 
 
 async def test_tokens_rise_across_restores_and_no_old_holder_returns(db: Client, space: str, tmp_path: Path) -> None:

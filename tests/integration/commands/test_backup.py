@@ -21,6 +21,7 @@ from bus_kv.client.client import Client
 from bus_kv.errors import CursorTooOld, MalformedRequest, OutcomeUnknown, PreconditionFailed
 from bus_kv.tools.backup import history, take
 from bus_kv.tools.backup.folder import BackupError, Folder, rows_of
+from bus_kv.tools.backup.moment import Moment
 from bus_kv.tools.backup.restore import restore
 from bus_kv.tools.backup.state import chains, state
 from tests.support.cluster import Cluster, cluster_on, unique, until
@@ -292,7 +293,9 @@ async def test_a_restore_outlasts_a_move_and_the_death_of_a_primary(
             return reply
 
         monkeypatch.setattr(db, "call", disturb)
-        restored = await restore(db, folder, manifest, {"old": "new"}, replace=False, advance=lambda *_: None)
+        restored = await restore(
+            db, Moment(folder, manifest.id, print), {"old": "new"}, replace=False, advance=lambda *_: None
+        )
         assert restored["new"].keys == 6000
         assert next(sent) > 10
         assert await contents(db, "new") == await contents(db, "old")
@@ -478,7 +481,7 @@ async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_ta
         return result
 
     monkeypatch.setattr(Client, step, interrupted)
-    work = restore(kv, folder, manifest, {space: space}, replace=True, advance=lambda *_: None)
+    work = restore(kv, Moment(folder, manifest.id, print), {space: space}, replace=True, advance=lambda *_: None)
     task = asyncio.ensure_future(work)
     is_late = step == "reveal_keyspaces"
     with pytest.raises(bus_kv.OutcomeUnknown if is_late else asyncio.CancelledError):

@@ -21,6 +21,7 @@ from bus_kv.tools.backup.folder import (
     table_of_records,
 )
 from bus_kv.tools.backup.history import prune
+from bus_kv.tools.backup.moment import Moment
 from bus_kv.tools.backup.sql import BackupQuery
 from bus_kv.tools.backup.state import state, verify
 from tests.support.command import Ran, run_module
@@ -45,7 +46,7 @@ def add(path: Path, *, full: str = "", op: str = "put", key: bytes = b"", expire
 
 def keys(path: Path, source: str, since: str | int | None = None) -> list[Any]:
     folder = Folder(str(path))
-    query = BackupQuery(folder, folder.find(), since, None, pytest.fail, lambda _rows: None)
+    query = BackupQuery(Moment(folder, None, pytest.fail), since, None, pytest.fail, lambda _rows: None)
     with query.running(f"SELECT key_text FROM {source} WHERE keyspace = 'a' ORDER BY ALL", []) as result:
         return [key for (key,) in result.rows()]
 
@@ -130,7 +131,7 @@ def test_a_purge_after_a_cut_hides_the_key_and_is_left_to_the_next_backup(tmp_pa
         (["FROM read_text('/etc/passwd')"], "is not allowed"),
         (["SELECT absent FROM kv"], "SQL_FAILED: Binder Error"),
         (["FROM kv", "--keyspace", "c"], "has no keyspace 'c', only a, b"),
-        (["FROM kv", "--at", "2020-01-01"], "they reach from"),
+        (["FROM kv", "--at", "2020-01-01"], "backups reach from"),
         (["FROM oplog", "--since", backup_id(0, "0" * 16)], "has no such backup"),
         (["FROM oplog", "--since", "yesterday"], "--since 'yesterday' is not"),
     ],
