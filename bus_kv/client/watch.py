@@ -81,6 +81,8 @@ class Change(Generic[Value]):
     """Whether the delete is a purge: whoever keeps past values of the key should drop them too."""
     is_initial: bool = False
     """Whether this is a value that existed when the watch began."""
+    txn_id: str | None = None
+    """The same for all changes of one transaction or atomic batch. It may be missing before `bus-kv upgrade finish`."""
 
     @property
     def text(self) -> str | None:
@@ -198,6 +200,7 @@ class Watch(Generic[Value]):
                 reply,
                 c.purged,
                 not c.time,
+                c.txn_id,
             )
             for c in answer.changes
         ]

@@ -434,10 +434,10 @@ class KeptVersions(DiskQuery[list[tuple[int, int]]]):
     versions: list[tuple[int, int]]
 
 
-Details: TypeAlias = tuple[str | None, bool, str | None]
-"""(request id, whether it names a transaction, trace id)."""
-ChangeRow: TypeAlias = tuple[int, int, bytes, bytes | None, int, int, int, int | None, Details | None]
-"""(epoch, seq, token, value, kind, outcome, time_ms, expires_at, details if they are wanted)."""
+Details: TypeAlias = tuple[str | None, str | None]
+"""(request id, trace id)."""
+ChangeRow: TypeAlias = tuple[int, int, bytes, bytes | None, int, int, int, int | None, str | None, Details | None]
+"""(epoch, seq, token, value, kind, outcome, time_ms, expires_at, transaction id, details if they are wanted)."""
 ROW_TOKEN: Final = 2
 ROW_VALUE: Final = 3
 ROW_KIND: Final = 4

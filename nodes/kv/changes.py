@@ -30,6 +30,7 @@ MEMORY_WRITES_MAX = 50_000
 DISK_READS_MAX = 8
 """Reads of a group that wait for the disk, and requests that share one. Scans queue behind them."""
 CHANGE_BYTES = 100
+TXN_ID_BYTES = 12
 DETAILS_BYTES = 300
 """Sizes in a reply, without key and value."""
 
@@ -148,7 +149,7 @@ def _reply(
     mark, room = store.flusher.end, store.sizes.page
     changes: list[KeyChange] = []
     rows, logged_purges = without_purged(rows, store.purges.applied), store.purges.logged
-    for epoch, seq, token, value, kind, outcome, time_ms, expires_at, details in rows:
+    for epoch, seq, token, value, kind, outcome, time_ms, expires_at, txn_id, details in rows:
         point = point_at(subranges, token)
         if point is None or (epoch, seq) <= log_position(point):
             continue
@@ -157,6 +158,7 @@ def _reply(
             return store.unavailable("only the primary knows whether a purge is committed")
         has_value = is_put and not read.keys_only
         room -= len(token) + CHANGE_BYTES + DETAILS_BYTES * read.details + has_value * len(value or b"")
+        room -= len(txn_id) + TXN_ID_BYTES if txn_id else 0
         if changes and (len(changes) == read.limit or room < 0):
             reached = changes[-1].version
             break
@@ -168,14 +170,15 @@ def _reply(
             time=time_ms,
             expires_at=expires_at if is_put else None,
             purged=kind == b.PURGE,
+            txn_id=txn_id,
         )
         if details is not None:
-            request_id, is_txn, trace_id = details
+            request_id, trace_id = details
             change.details = {
                 "op": KIND_NAMES[kind],
                 "outcome": b.OUTCOME_NAMES[outcome],
                 "request_id": request_id,
-                "txn_id": request_id if is_txn else None,
+                "txn_id": txn_id,
                 "trace_id": trace_id,
                 "group": store.group,
             }

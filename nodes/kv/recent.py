@@ -12,7 +12,7 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Generic, NamedTuple, TypeVar
 
-from bus_kv.core.disk import ChangeRow, Details
+from bus_kv.core.disk import ChangeRow
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Version
@@ -168,18 +168,21 @@ class Chunk:
             logged.outcomes[i],
             logged.time_ms,
             None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms),
-            _details(batch, i) if details else None,
+            _request_id(batch, i) if batch.kinds[0] in (b.DECIDE, b.TXN_STEP) else None,
+            (_request_id(batch, i), _trace_id(batch, i)) if details else None,
         )
 
 
-def _details(batch: b.Batch, i: int) -> Details:
-    """Return the details of an operation, as the oplog has them."""
+def _request_id(batch: b.Batch, i: int) -> str | None:
+    """Return the request id of an operation, as the oplog has it."""
     client, number = batch.client_of(i), batch.numbers[i] if batch.numbers else 0
     if batch.kinds[0] == b.TXN_STEP:
         client, number = step_of(batch, 0).txn
-    traces = [split_context(context)[0] for first, end, context in batch.traces if first <= i < end]
-    request_id = f"{b.shown_client(client)}:{number}" if client else None
-    return request_id, batch.kinds[0] in (b.DECIDE, b.TXN_STEP), max(traces, default=None)
+    return f"{b.shown_client(client)}:{number}" if client else None
+
+
+def _trace_id(batch: b.Batch, i: int) -> str | None:
+    return max([split_context(context)[0] for first, end, context in batch.traces if first <= i < end], default=None)
 
 
 class Recent:

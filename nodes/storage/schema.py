@@ -124,6 +124,7 @@ WHERE (traces.space, traces.epoch, traces.seq) = (oplog.space, oplog.epoch, oplo
 """
 """Few writes are traced, and an oplog column would make every flush 5 % slower."""
 REQUEST_ID = "client || ':' || number"
+TXN_ID = f"CASE WHEN is_txn THEN {REQUEST_ID} END"
 _EXPRESSIONS = {
     "keyspace": "{keyspace}",
     "shard": "{shard}",
@@ -134,7 +135,7 @@ _EXPRESSIONS = {
     "op": OP_NAME,
     "time": "make_timestamp_ms(time_ms)",
     "oplog.request_id": REQUEST_ID,
-    "oplog.txn_id": f"CASE WHEN is_txn THEN {REQUEST_ID} END",
+    "oplog.txn_id": TXN_ID,
     "oplog.trace_id": TRACE_ID,
     "oplog.outcome": _named("outcome", OUTCOME_NAMES | {ROLLED_BACK: "rolled_back"}),
     "txns.txn_id": REQUEST_ID,

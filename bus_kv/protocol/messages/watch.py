@@ -26,6 +26,8 @@ class KeyChange(Struct, kw_only=True, omit_defaults=True, gc=False):
     details: dict[str, str | None] | None = None
     purged: bool = False
     """Whether the delete is a purge."""
+    txn_id: str | None = None
+    """The same for all changes of a transaction. Release 0.3.0 has it only in `details`."""
 
 
 class ChangesReply(Struct, kw_only=True, omit_defaults=True, rename={"start": "from"}):

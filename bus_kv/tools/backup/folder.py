@@ -148,6 +148,8 @@ class Manifest:
     layout: int = LAYOUT
     options: Options | None = None
     """None for release 0.3.0, whose changes may lack their `txn_id`."""
+    is_misdated: bool = False
+    """Whether `time_ms` is not the time of the cut by the cluster's clock, which has dated the changes."""
 
     @property
     def files(self) -> list[DataFile]:

@@ -81,8 +81,8 @@ class Moment:
         """Raise BackupError unless the folder has the state of these keyspaces at this moment (B11)."""
         if self.next is None:
             require_keyspaces(self.backup, keyspaces)
-        for name in keyspaces if self.next else ():
-            assert self.next is not None
+            return
+        for name in keyspaces:
             if name not in self.keyspaces:
                 known = ", ".join(self.keyspaces)
                 raise BackupError(f"keyspace {name!r} had no keys at {time_text(self.time_ms)}: there were {known}")
@@ -106,7 +106,7 @@ class Moment:
         chain, partial_files = self.files(keyspace), {*self._next_files(keyspace)}
 
         def select(file: DataFile, rows: Any) -> Any:
-            if file not in partial_files:
+            if self.next is None or file not in partial_files:
                 return rows
             # If the next backup is a full one, its records have the refreshes since the base.
             ttls = rows.filter(pc.and_(pc.is_null(rows["time"]), pc.is_valid(rows["expires_at"])))
@@ -115,11 +115,11 @@ class Moment:
 
         return map(partial(self.unpurged, keyspace), state(self.folder, chain, has_values, select))
 
-    def has(self, backup: Manifest | None, file: DataFile, rows: Any) -> Any:
+    def has(self, backup: Manifest, file: DataFile, rows: Any) -> Any:
         """Return a mask of the changes that the moment has, for all rows of a backup's file with `op` and `time`."""
         is_change = _is_change(rows)
-        if backup is None or self.next is None or backup.id != self.next.id:
-            return pc.and_(is_change, backup is not None and backup.id <= self.backup.id)
+        if self.next is None or backup.id != self.next.id:
+            return pc.and_(is_change, backup.id <= self.backup.id)
         mask = pc.and_kleene(is_change, pc.less_equal(rows["time"].cast(pa.int64()), self.time_ms))
         if included := self._included.get(file):
             mask = pc.or_(mask, pc.is_in(_numbers(0, len(rows)), pa.array(included, pa.int64())))
@@ -231,13 +231,20 @@ def _backups_around(folder: Folder, ids: Sequence[str], at: str | int | None) ->
         advice = "take a backup first, or leave out --at for the newest" if place else "see `bus-kv backup list`"
         raise BackupError(f"{refusal}: {period}; {advice}")
     after = folder.manifest(ids[place])
-    if after.follows is None or after.options is None:
-        reason = "lacks the changes before it" if after.follows is None else f"is of bus_kv {after.release}"
-        raise BackupError(
-            f"{refusal}, because the next backup {reason}: "
-            f"choose a backup itself with --at {ids[place - 1]} or --at {after.id}"
-        )
-    return folder.manifest(after.follows), after
+    if reason := _obstacle(folder, after):
+        raise BackupError(f"{refusal} ({reason}): choose a backup itself with --at {ids[place - 1]} or --at {after.id}")
+    return folder.manifest(after.follows or ""), after
+
+
+def _obstacle(folder: Folder, backup: Manifest) -> str:
+    """Return why no keyspace is covered between a backup and the one that it follows, or ""."""
+    if backup.follows is None:
+        return "the next backup lacks the changes before it"
+    if backup.options is None:
+        return f"the next backup is of bus_kv {backup.release}, which has not saved the transactions"
+    if backup.is_misdated or folder.manifest(backup.follows).is_misdated:
+        return "a clock was wrong when the backups were dated"
+    return ""
 
 
 def _is_change(rows: Any) -> Any:
@@ -278,7 +285,7 @@ def covered_periods(folder: Folder, ids: Sequence[str]) -> list[Period]:
             for name, saved in backup.keyspaces.items()
         }
         base = whole.get(backup.follows or "")
-        if before is None or base is None or backup.options is None or not are_present(backup.files):
+        if before is None or base is None or _obstacle(folder, backup) or not are_present(backup.files):
             continue
         for name in backup.keyspaces:
             if base.get(name, True) and name not in backup.gaps:

@@ -51,10 +51,9 @@ class Revert:
         # Two runs may follow the same backup. Both moments must lie on the path that has each change once (B9).
         self._newest = folder.find()
         self._backups = lineage(folder, self._newest, at_ms, lambda _text: None)[::-1]
-        first = self._backups[0].follows if self._backups else self._newest.id
-        ids = [id for id in [first] if id in folder.ids() and id] + [backup.id for backup in self._backups]
+        path = {self._newest.id, *[id for backup in self._backups for id in (backup.id, backup.follows)]}
+        ids = [id for id in folder.ids() if id in path]
         self.start, self.end = Moment(folder, at_ms, warn, ids), Moment(folder, until_ms, warn, ids)
-        self.end.require([name for name in keyspaces if name not in self.start.keyspaces])
         self.keys = {name: self._changed(name, prefix) for name in keyspaces or self.start.keyspaces}
         """For each keyspace the keys that are not done yet, and whether each was written after the period."""
 
@@ -85,7 +84,7 @@ class Revert:
         await add_live_purges(db, self.start, [keyspace])
         watch = db.watch(keyspace=keyspace, since=self._newest.keyspaces[keyspace].cursor, keys_only=True)
         batches = self._batches(keyspace)
-        while batch := await asyncio.to_thread(next, batches, []):
+        while batch := await asyncio.to_thread(lambda: next(batches, None)):
             # The watch shows each write before this read, and the condition catches each one after it.
             entries = await db.get_many([key for key, _ in batch], keyspace=keyspace, consistency="quorum")
             try:

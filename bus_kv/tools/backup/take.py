@@ -52,6 +52,8 @@ NEW_CUTS_MAX, NEW_CUT_PAUSE_S = 150, 5.0
 CHECK_CUT_POLLS = 50
 AHEAD_MS_MAX = 60_000
 """A backup is dated at most this far ahead of the local clock, because all later ones get later dates."""
+MISDATED_MS = 500
+TXN_IDS_FORMAT = 3
 REPLACED = "it was replaced, or deleted and created again"
 
 
@@ -142,6 +144,9 @@ class Backup:
         id = backup_id(time_ms, self._run)
         keyspaces = {name: self._saved(id, self._streams[name]) for name in sorted(self._streams)}
         manifest = Manifest(id, time_ms, bus_kv.__version__, keyspaces, options=Options([*self._wanted], self._details))
+        if abs(time_ms - self._cut.time) > MISDATED_MS:
+            manifest = replace(manifest, is_misdated=True)
+            self._note("no time next to this backup can be restored, because a clock is wrong or was: check the clocks")
         if self._previous is not None:  # the history of a folder begins wherever its first backup finds it
             gaps = {name: "it was deleted" for name in self._previous.keyspaces if name not in keyspaces}
             gaps |= {name: stream.gap for name, stream in self._streams.items() if stream.gap}
@@ -289,7 +294,9 @@ class Backup:
             point = point_at(end.subranges, end.prefix + position_of(policy, change.key))
             return change.version <= log_position(point or BEGINNING)
 
-        watch = self._db.watch(keyspace=name, since=since, details=True)
+        # Nodes of 0.3.0 name a transaction only in the details, which cost them three times as much.
+        has_details = self._details or (await self._db.map()).format < TXN_IDS_FORMAT
+        watch = self._db.watch(keyspace=name, since=since, details=has_details)
         async for changes in changes_until(self._db, name, watch, end):
             inside = [*filter(is_inside, changes)]
             rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
@@ -298,7 +305,7 @@ class Backup:
                 details = {c: [own.get("op" if c == "operation" else c) for own in known] for c in DETAILS}
             else:
                 details = {"operation": ["purge" if c.purged else c.op for c in inside]}
-                details["txn_id"] = [own.get("txn_id") for own in known]
+                details["txn_id"] = [own.get("txn_id") or c.txn_id for c, own in zip(inside, known, strict=True)]
             await self._add(files, table_of_changes(name, rows, **details))
         return watch.cursor
 
@@ -382,8 +389,12 @@ async def take_next(
     """Take a backup with the options of the newest one, so that the folder's own schedule can continue it."""
     newest = await asyncio.to_thread(folder.find)
     options, existing = newest.options or Options([*newest.keyspaces], details=False), (await db.map()).keyspaces
+    identities = {name: Cursor.decode(saved.cursor).identity for name, saved in newest.keyspaces.items()}
+    # A cluster that was restored from the folder may be a copy for tests, whose backup does not belong there.
+    if not any(name in existing and existing[name].identity == own for name, own in identities.items()):
+        raise BackupError("this is another cluster, or the keyspaces were deleted or replaced")
     backup = Backup(db, folder, note, details=options.details)
-    await backup.plan([name for name in options.keyspaces if name in existing] or options.keyspaces)
+    await backup.plan([name for name in options.keyspaces if name in existing])
     return await backup.take(advance)
 
 

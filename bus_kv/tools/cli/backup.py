@@ -262,9 +262,9 @@ async def backup_list(
     with opened(location, key_file) as folder:
         ids = await in_thread(folder.require_ids)
         backups = await in_thread(lambda: [describe(folder, id) for id in ids[-last:]])
-        periods = await in_thread(lambda: covered_periods(folder, ids)) if max_age is None else None
-    covered = periods and [CoveredPeriod(time_text(start), time_text(end), names) for start, end, names in periods]
-    call.out.document({"backups": backups, "count": len(ids), "covered": covered})
+        periods = await in_thread(lambda: covered_periods(folder, ids)) if max_age is None else []
+    covered = [CoveredPeriod(time_text(start), time_text(end), names) for start, end, names in periods]
+    call.out.document({"backups": backups, "count": len(ids), "covered": covered if max_age is None else None})
     call.out.table(
         ["id", "time", "kind", "rows", "bytes", "keyspaces", "gaps"],
         [
@@ -277,7 +277,7 @@ async def backup_list(
     if covered:
         call.out.line()
         call.out.table(["covered from", "to", "keyspaces"], [[p.start, p.end, ids_text(p.keyspaces)] for p in covered])
-    elif covered is not None:
+    elif max_age is None:
         call.out.note("no period is covered: --at can choose only the backups themselves")
     age_ms = time.time() * 1000 - time_of(ids[-1])
     is_damaged = backups[-1].kind == "damaged"
@@ -368,7 +368,7 @@ async def restore(
             await _revert(call, folder, start, end, keyspace or [], os.fsencode(prefix), dry_run)
         return
     with opened(location, key_file) as folder:
-        chosen = await moment_in(call, folder, await _covered(call, folder, start) if start else None)
+        chosen = await moment_in(call, folder, None if start is None else await _covered(call, folder, start))
         sources = keyspace or [*chosen.keyspaces]
         if name is not None and len(sources) > 1:
             raise UsageError(f"--as needs one --keyspace of {ids_text(sources)}")
@@ -411,7 +411,7 @@ async def _covered(call: Call, folder: Folder, at: str | int) -> str | int:
         raise
     except (BusKVError, BackupError) as error:
         reason = getattr(error, "message", error)
-        raise BackupError(f"{missing}, so choose a time up to there; the next one has failed: {reason}") from None
+        raise BackupError(f"{missing}, so choose a time up to there; no later one can be taken: {reason}") from None
     # If the cluster's clock is behind this one, the backup is later than the time although its date is earlier.
     return min(at, taken.time_ms) if at <= now_ms else at
 
@@ -426,6 +426,8 @@ async def _revert(
     changed = [name for name, keys in revert.keys.items() if keys]
     if len(changed) > 1 and not keyspaces:
         raise UsageError(f"such keys have changed in the keyspaces {ids_text(changed)}: choose with --keyspace")
+    start, end = time_text(revert.start.time_ms), time_text(revert.end.time_ms)
+    call.out.line(f"keys that changed between {start} and {end}: {sum(map(len, revert.keys.values())):,}")
     would = "would be " if is_dry else ""
     words = {
         "put": f"{would}put back",
@@ -453,6 +455,4 @@ async def _revert(
         if done := sum(own["put"] + own["deleted"] for own in counts.values() if not is_dry):
             call.out.warning(f"{done:,} keys are back so far: repeat the command with the same times for the others")
         raise
-    start, end = time_text(revert.start.time_ms), time_text(revert.end.time_ms)
     call.out.document({"time": start, "until": end, "dry_run": is_dry, "keyspaces": counts, "keys": named})
-    call.out.line(f"{'these are the' if changed else 'there are no such'} keys that changed between {start} and {end}")

@@ -9,7 +9,18 @@ from duckdb import DuckDBPyConnection
 from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, Origin, clipped_origins
 from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
-from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, blob, index_among, up_to, within
+from nodes.storage.schema import (
+    REQUEST_ID,
+    ROLLED_BACK,
+    TRACE_ID,
+    TXN_ID,
+    USER_KEY,
+    between,
+    blob,
+    index_among,
+    up_to,
+    within,
+)
 from nodes.storage.state.checksums import check_value, if_sound
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.layout import Scope
@@ -35,8 +46,8 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
     value, value_sum, is_large = (
         ("value", "value_sum", IS_LARGE["oplog"]) if query.values else ("NULL", "NULL", "false")
     )
-    details = f"({REQUEST_ID}, is_txn, {TRACE_ID})" if query.details else "NULL"
-    columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at, {details}"
+    details = f"({REQUEST_ID}, {TRACE_ID})" if query.details else "NULL"
+    columns = f"epoch, seq, key, {value}, op, outcome, time_ms, expires_at, {TXN_ID}, {details}"
     # Find the versions first, or DuckDB would read the values of all later rows.
     wanted = between((query.after[EPOCH], query.after[SEQ] + 1), query.last)
     versions = db.execute(f"SELECT epoch, seq {rows} AND {wanted} ORDER BY ALL LIMIT {query.limit}").fetchall()

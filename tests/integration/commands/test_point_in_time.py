@@ -7,7 +7,7 @@ import base64
 import json
 import random
 import secrets
-from contextlib import nullcontext, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -220,7 +220,9 @@ async def test_a_restore_to_the_time_before_a_mistake_has_the_writes_since_the_l
 
 @pytest.mark.slow
 @in_module
-async def test_a_period_without_its_changes_is_refused(shared: Cluster, kv: Client, space: str, tmp_path: Path):
+async def test_a_period_without_its_changes_is_refused(
+    shared: Cluster, kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     await kv.create_keyspace(deleted := unique("d"), replication_factor=1)
     first = await back_up(kv, tmp_path, space, deleted)
     await kv.put("k", "v", keyspace=space)
@@ -231,9 +233,21 @@ async def test_a_period_without_its_changes_is_refused(shared: Cluster, kv: Clie
     await ok(shared, "restore", tmp_path, "--at", at, "--keyspace", space, "--replace", "--yes")
     assert await contents(kv, space) == {"k": "v"}
 
-    at = time_text(await noted(kv))  # the oplog lacks what the restore has imported
+    at, ids = time_text(await noted(kv)), Folder(str(tmp_path)).ids()
     refused = await shared.command("restore", str(tmp_path), "--at", at, "--as", f"{space}-a")
-    assert (refused.code, "does not cover" in refused.err or "has failed" in refused.err) == (1, True)
+    assert (refused.code, "deleted or replaced" in refused.err, Folder(str(tmp_path)).ids()) == (1, True, ids)
+    await back_up(kv, tmp_path, space)  # the oplog lacks what the restore has imported
+    refused = await offline("dump", "--from", tmp_path, "--at", at)
+    assert (refused.code, "does not cover" in refused.err) == (1, True)
+
+    at = time_text(await noted(kv))
+    monkeypatch.setattr("bus_kv.tools.backup.take.AHEAD_MS_MAX", -60_000)  # as if this machine's clock were behind
+    await until(lambda: asyncio.sleep(0, system_ms() > Folder(str(tmp_path)).find().time_ms + 1000))
+    await back_up(kv, tmp_path, space)
+    monkeypatch.undo()
+    await back_up(kv, tmp_path, space)
+    refused = await offline("dump", "--from", tmp_path, "--at", at)
+    assert (refused.code, "a clock was wrong" in refused.err) == (1, True)
     future = await shared.command("restore", str(tmp_path), "--at", "2999-01-01")
     assert (future.code, "in the future" in future.err) == (2, True)
 
@@ -312,7 +326,8 @@ async def test_a_write_that_races_with_a_revert_wins(
 async def test_an_encrypted_folder_shows_no_key_and_no_value(
     shared: Cluster, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_s3: bool
 ):
-    async with s3_server(tmp_path, bucket="backups") if is_s3 else nullcontext({}) as variables:
+    async with AsyncExitStack() as stack:
+        variables = await stack.enter_async_context(s3_server(tmp_path, bucket="backups")) if is_s3 else {}
         for name, text in variables.items():
             monkeypatch.setenv(name, text)
         url = "s3://backups/encrypted" if is_s3 else (tmp_path / "encrypted").as_uri()

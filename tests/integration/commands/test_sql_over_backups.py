@@ -117,7 +117,9 @@ async def test_both_views_equal_those_of_the_nodes_after_a_move_and_the_end_of_a
 
         for query, then in zip((KV, OPLOG), earlier, strict=True):
             assert await rows_from(source, query) == (await on_nodes(query), "")
-            assert await rows_from(source, query, "--at", taken[1].id) == (then, "")
+            unpurged = [row for row in then if "personal" not in row]
+            assert len(unpurged) < len(then)
+            assert await rows_from(source, query, "--at", taken[1].id) == (unpurged, "")
         later, _ = await rows_from(source, OPLOG, "--since", taken[1].id)
         assert later == [row for row in await on_nodes(OPLOG) if row not in earlier[1]]
 

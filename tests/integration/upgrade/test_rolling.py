@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
+from bus_kv.runtime.clock import time_text
+from bus_kv.tools.backup.folder import Folder, time_of
 from tests.support.cluster import until
 from tests.support.command import DEADLINE_S, environment
 from tests.support.damage import scrub
@@ -170,6 +172,8 @@ async def test_the_backups_of_an_earlier_release_are_continued_and_restored(
         env = isolated_environment() | {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
         argv = previous.python, "-m", "bus_kv", "backup", folder
         assert await (await asyncio.create_subprocess_exec(*argv, env=env, cwd=tmp_path)).wait() == 0
+        await db.batch([{"op": "put", "key": "gone", "value": ""}, {"op": "delete", "key": "gone"}], atomic=True)
+        assert (await cluster.command("backup", folder)).code == 0  # this release, from the old nodes
 
         for name in (*NODES, *COORDINATORS):
             await cluster.replace(name, old=False)
@@ -186,6 +190,12 @@ async def test_the_backups_of_an_earlier_release_are_continued_and_restored(
             assert ran.code == 0, ran.err
         assert [(entry.key, entry.value, entry.time_ms) async for entry in db.scan()] == expected
         assert [key for key, _, time_ms in expected if time_ms is None] == [b"old"]
+        first, _, last = Folder(folder).ids()
+        for at, keys in ((first, ["old"]), (time_text(time_of(last) - 1), ["new", "old"])):
+            ran = await cluster.command("sql", "--from", folder, "--at", at, "SELECT key_text FROM kv", "--json")
+            assert sorted(key for (key,) in ran.document()["rows"]) == keys
+        ran = await cluster.command("sql", "--from", folder, "SELECT key_text FROM oplog WHERE txn_id > ''", "--json")
+        assert ran.document()["rows"] == [["gone"]] * 2
 
 
 async def _form(cluster: MixedCluster) -> None:

@@ -307,7 +307,7 @@ class Group:
     def _changes(self, query: ChangesRead) -> OplogPage:
         start, end = query.keys
         rows: list[ChangeRow] = [
-            (epoch, seq, token, value, kind, outcome, time_ms, ends_ms, None)
+            (epoch, seq, token, value, kind, outcome, time_ms, ends_ms, None, None)
             for epoch, seq, kind, token, value, *_, time_ms, outcome, ends_ms in self.oplog
             if query.after < (epoch, seq) <= query.last
             and query.ranges.has(token)

@@ -43,8 +43,8 @@ def test_the_oplog_is_read_in_pages_in_the_order_of_versions(tmp_path: Path) -> 
 
     assert versions() == [(3, 3), (5, 5), (5, 6)]
     assert versions(last=(5, 5)) == versions(limit=2) == versions(bytes_max=150) == [(3, 3), (5, 5)]
-    assert state.ask(query).rows[0][2:] == (*tokens(b"b"), b"v" * 100, 1, 1, 1000, 5000, None)
-    assert state.ask(replace(query, details=True)).rows[0][8] == (None, False, None)
+    assert state.ask(query).rows[0][2:] == (*tokens(b"b"), b"v" * 100, 1, 1, 1000, 5000, None, None)
+    assert state.ask(replace(query, details=True)).rows[0][9] == (None, None)
     state.store.close()
 
 

@@ -48,7 +48,7 @@ def table_of(write: Write) -> Any:
         columns = {"key": write.key, "value": value, "epoch": 1, "seq": write.seq, "expires_at": write.expires_at}
         return table_of_records(write.keyspace, pa.Table.from_pylist([columns]))
     row = BackupRow(write.key, value if op == "put" else None, op, 1, write.seq, write.expires_at, write.time_ms)
-    return table_of_changes(write.keyspace, [row], operation=[write.time_ms and write.op], txn_id=[write.txn])
+    return table_of_changes(write.keyspace, [row], operation=[write.op if write.time_ms else None], txn_id=[write.txn])
 
 
 def add(
@@ -76,10 +76,11 @@ def add(
         is_full = last is None or name in full or name not in last.keyspaces
         previous, base = (None, id) if is_full or last is None else (last.id, last.keyspaces[name].base)
         state = files(name, [write for write in own if write not in history])
-        settings: Any = ("range", 3, "quorum", 1, [], "")
-        saved[name] = Saved(*settings, state, previous, base, Chain(1, 0, 0), history=files(f"{name}-h", history))
+        past = files(f"{name}-h", history)
+        saved[name] = Saved("range", 3, "quorum", 1, [], "", state, previous, base, Chain(1, 0, 0), history=past)
+    follows = last.id if last else None
     reasons, options = dict.fromkeys(gaps, "retention"), None if is_old else Options([], details=False)
-    folder.commit(manifest := Manifest(id, time_ms, "0.3.0", saved, last and last.id, reasons, options=options))
+    folder.commit(manifest := Manifest(id, time_ms, "0.3.0", saved, follows, reasons, options=options))
     return manifest
 
 
@@ -180,11 +181,12 @@ def test_exactly_the_listed_periods_can_be_chosen(tmp_path: Path):
     for at_ms in range(500, 9000, 1000):
         for name in "abc":
             try:
-                is_read = seqs(Moment(folder, at_ms, print), name) is not None
+                seqs(Moment(folder, at_ms, print), name)
+                is_read = True
             except BackupError:
                 is_read = False
             assert is_read == any(start < at_ms < end and name in names for start, end, names in periods), (at_ms, name)
-    with pytest.raises(BackupError, match=f"is of bus_kv 0.3.0: choose a backup itself with --at {folder.ids()[0]}"):
+    with pytest.raises(BackupError, match=f"is of bus_kv 0.3.0.*: choose a backup itself with --at {folder.ids()[0]}"):
         Moment(folder, 1500, print)
     assert [*Moment(folder, 4050, print).keyspaces] == ["a", "b"]
 
