@@ -211,6 +211,8 @@ class Folder:
     def __init__(self, location: str, key: EncryptionKey | None = None) -> None:
         """`location` is a path, or a URL that pyarrow knows, such as s3://bucket/prefix. `key` encrypts all files."""
         self.key = key
+        self.is_stopped = False
+        """Any thread may set it. All reads then fail, so that work in other threads ends and cleans up."""
         self.name = re.sub(r"(?<=://).*@|\?.*", "", location) if "://" in location else location
         """The location without credentials and options."""
         with self._failing("open"):
@@ -372,6 +374,8 @@ class Folder:
             return [*self._fs.get_file_info(selector)]
 
     def _read(self, path: str) -> bytes:
+        if self.is_stopped:
+            raise BackupError("the command was stopped")
         with self._failing(f"read {path}"):
             try:
                 with self._fs.open_input_file(f"{self._root}/{path}") as stream:

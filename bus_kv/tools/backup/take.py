@@ -389,9 +389,11 @@ async def take_next(
     """Take a backup with the options of the newest one, so that the folder's own schedule can continue it."""
     newest = await asyncio.to_thread(folder.find)
     options, existing = newest.options or Options([*newest.keyspaces], details=False), (await db.map()).keyspaces
-    identities = {name: Cursor.decode(saved.cursor).identity for name, saved in newest.keyspaces.items()}
     # A cluster that was restored from the folder may be a copy for tests, whose backup does not belong there.
-    if not any(name in existing and existing[name].identity == own for name, own in identities.items()):
+    for name, saved in newest.keyspaces.items():
+        if name in existing and (await cursor_now(db, name)).identity == Cursor.decode(saved.cursor).identity:
+            break
+    else:
         raise BackupError("this is another cluster, or the keyspaces were deleted or replaced")
     backup = Backup(db, folder, note, details=options.details)
     await backup.plan([name for name in options.keyspaces if name in existing])

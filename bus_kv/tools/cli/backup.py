@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import typer
 from msgspec import Struct
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from bus_kv.tools.backup.folder import Folder, Manifest
     from bus_kv.tools.backup.moment import Moment
     from bus_kv.tools.backup.take import Backup
+
+T = TypeVar("T")
 
 RETRY_S = 60.0
 """With --every, a failed backup is repeated after this time at the latest."""
@@ -99,8 +101,16 @@ def moment(text: str | None, option: str = "--at") -> str | int | None:
 async def moment_in(call: Call, folder: Folder, at: str | int | None) -> Moment:
     from bus_kv.tools.backup.moment import Moment
 
-    # Not in a daemon thread: DuckDB aborts a process that exits during a query.
-    return await asyncio.to_thread(Moment, folder, at, call.out.warning)
+    return await _stoppable(folder, lambda: Moment(folder, at, call.out.warning))
+
+
+async def _stoppable(folder: Folder, work: Callable[[], T]) -> T:
+    """Run work with DuckDB in a thread that the exit waits for. DuckDB aborts a process that exits during a query."""
+    try:
+        return await asyncio.to_thread(work)
+    except asyncio.CancelledError:
+        folder.is_stopped = True
+        raise
 
 
 async def backup_create(
@@ -422,7 +432,7 @@ async def _revert(
     from bus_kv.tools.backup.revert import Revert
 
     until = await _covered(call, folder, until)
-    revert = await asyncio.to_thread(Revert, folder, at, until, keyspaces, prefix, call.out.warning)
+    revert = await _stoppable(folder, lambda: Revert(folder, at, until, keyspaces, prefix, call.out.warning))
     changed = [name for name, keys in revert.keys.items() if keys]
     if len(changed) > 1 and not keyspaces:
         raise UsageError(f"such keys have changed in the keyspaces {ids_text(changed)}: choose with --keyspace")
