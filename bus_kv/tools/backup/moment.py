@@ -139,15 +139,13 @@ class Moment:
 
     def add_purges(self, keyspace: str, rows: Any) -> None:
         """Add purges, given as a table with `key`, `epoch` and `seq`."""
-        purges = self._purges_in(keyspace)
-        for key, epoch, seq in zip(*[rows[name].to_pylist() for name in ("key", "epoch", "seq")], strict=True):
-            purges[key] = max((epoch, seq), purges.get(key, (0, 0)))
+        _keep_newest(self._purges_in(keyspace), rows)
 
     def _purges_in(self, keyspace: str) -> dict[bytes, Version]:
         """Return the newest purge of each key in the later backups. Damage there must not block an earlier moment."""
         if keyspace in self._purges:
             return self._purges[keyspace]
-        self._purges[keyspace], doubt = {}, ""
+        purges, doubt = dict[bytes, Version](), ""
         later = [id for id in self._ids if id > self.backup.id]
         self.folder.preload(later)
         for id in later:
@@ -157,12 +155,12 @@ class Moment:
                     doubt = doubt or f"backup {id} lacks some of its changes"
                 files = [file for file in backup.changes(keyspace) if file.purges != 0]
                 for rows in self.folder.read_tables(files, ["key", "epoch", "seq", "op", "operation"]):
-                    self.add_purges(keyspace, rows.filter(is_purge(rows)))
+                    _keep_newest(purges, rows.filter(is_purge(rows)))
             except Damaged as error:
                 doubt = doubt or str(error)
         if doubt:
             self.warn(f"keys of keyspace {keyspace} that were purged later may appear: {doubt}")
-        return self._purges[keyspace]
+        return self._purges.setdefault(keyspace, purges)  # only now, because a query reads in several threads
 
     # ---- the changes of the next backup ----
 
@@ -245,6 +243,11 @@ def _obstacle(folder: Folder, backup: Manifest) -> str:
     if backup.is_misdated or folder.manifest(backup.follows).is_misdated:
         return "a clock was wrong when the backups were dated"
     return ""
+
+
+def _keep_newest(versions: dict[bytes, Version], rows: Any) -> None:
+    for key, epoch, seq in zip(*[rows[name].to_pylist() for name in ("key", "epoch", "seq")], strict=True):
+        versions[key] = max((epoch, seq), versions.get(key, (0, 0)))
 
 
 def _is_change(rows: Any) -> Any:
