@@ -105,7 +105,7 @@ class Backup:
         self._details, self._history = details, history
         self._advance: Callable[[int], None] = lambda _rows: None
         self._run = secrets.token_hex(8)
-        self._file_count = self._row_count = self._new_cuts = 0
+        self._file_count = self._row_count = self._new_cuts = self._format = 0
         self._wanted: Collection[str] = ()
         self._is_forced = False
         self._previous: Manifest | None = None
@@ -119,6 +119,7 @@ class Backup:
         self._wanted, self._is_forced = keyspaces, full
         self._previous = await asyncio.to_thread(self._folder.newest_readable)
         await self._take_cut()
+        self._format = (await self._db.map()).format
         if self._previous is not None and not full:
             chains = await asyncio.to_thread(
                 usable_chains, self._folder, self._previous, self._cut.keyspaces, self._note
@@ -295,8 +296,7 @@ class Backup:
             return change.version <= log_position(point or BEGINNING)
 
         # Nodes of 0.3.0 name a transaction only in the details, which cost them three times as much.
-        has_details = self._details or (await self._db.map()).format < TXN_IDS_FORMAT
-        watch = self._db.watch(keyspace=name, since=since, details=has_details)
+        watch = self._db.watch(keyspace=name, since=since, details=self._details or self._format < TXN_IDS_FORMAT)
         async for changes in changes_until(self._db, name, watch, end):
             inside = [*filter(is_inside, changes)]
             rows = [BackupRow(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]

@@ -333,13 +333,13 @@ async def test_a_slow_read_of_refreshes_keeps_the_cut_in_use_at_the_other_groups
         await kv.put("a", "v", keyspace=name)
     are_all_asked = asyncio.Event()
 
-    async def slow_at_first(verb: str, fields: dict[str, Any], node: str = "") -> Any:
+    async def slow_at_first(verb: str, fields: dict[str, Any], **options: Any) -> Any:
         if span := fields.get("refreshed"):
             asked.add(span[1])
             if len(asked) == 2:
                 are_all_asked.set()
             await asyncio.wait_for(are_all_asked.wait(), DEADLINE_S)
-        return await call(verb, fields, node=node)
+        return await call(verb, fields, **options)
 
     monkeypatch.setattr(kv, "call", slow_at_first)
     monkeypatch.setattr("bus_kv.tools.backup.export.KEEP_CUT_S", 0.01)

@@ -271,7 +271,7 @@ def test_history_and_watches_show_the_client_and_the_ttl_of_each_write(primary: 
     shown, ends = [f"{b.shown_client(client)}:{n}" for client, n in ids], [None, None, 1070, None, None, 2000]
     (chunk,) = primary.store.recent.chunks_after((1, 1))
     rows = [chunk.row(i, details=True) for i in range(6)]
-    assert [(row[7], row[8] and row[8][0]) for row in rows] == [*zip(ends, shown, strict=True)]
+    assert [(row[7], row[9] and row[9][0]) for row in rows] == [*zip(ends, shown, strict=True)]
     assert primary.state.view("oplog", "request_id") == [[id] for id in shown]
     history = primary.state.ask(HistoryOf("g1", PREFIX + b"a", None, 9, 999))
     assert [f"{client}:{number}" for *_, client, number in history] == [shown[3], shown[1]]
