@@ -25,7 +25,7 @@ MISSPELLINGS = [
     ("nodes/groups/cut.py", "reply(Stopped())", "reply(Drained(pause.name))"),
     ("nodes/replication/follower.py", "page.entries", "page.entires"),
     ("nodes/kv/indexer.py", "walk, end, keys, heads = page", "walk, keys, end, heads = page"),
-    ("nodes/gateway/pages.py", '"more": has_more', '"mroe": has_more'),
+    ("nodes/gateway/pages.py", "more=bool(rest)", "mroe=bool(rest)"),
     (
         "coordinator/shards/handoff.py",
         "bind(self._on_detached, progress, member, progress.is_overdue)",
