@@ -13,7 +13,7 @@ from inspect import isawaitable
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from bus_kv.client import admin as administration
-from bus_kv.client.arguments import Text, as_key
+from bus_kv.client.arguments import Patterns, Text, as_key
 from bus_kv.client.blocking_locks import BlockingElection, BlockingLock, BlockingSession
 from bus_kv.client.client import Client, KeyspaceHandle, connect
 from bus_kv.client.handles import HandleTransaction, V, W
@@ -177,6 +177,7 @@ class DistributedKVDB:
         prefix: Text | None = None,
         *,
         key: Text | None = None,
+        match: Patterns | None = None,
         since: str | None = None,
         values: bool = False,
         keys_only: bool = False,
@@ -186,7 +187,7 @@ class DistributedKVDB:
     ) -> BlockingWatch:
         """Begin a watch: `for change in db.watch("jobs/")`. See `Client.watch`."""
         background, flags = self._live, {"values": values, "keys_only": keys_only, "details": details}
-        options = {"key": key, "since": since, "keyspace": keyspace, "timeout_s": timeout_s, **flags}
+        options = {"key": key, "match": match, "since": since, "keyspace": keyspace, "timeout_s": timeout_s, **flags}
         return BlockingWatch(background.run(lambda: self._invoke(Client.watch, prefix, **options)), background)
 
     @overload
@@ -465,8 +466,10 @@ class BlockingHandle(Blocking[KeyspaceHandle[V, W]]):
         value: V = self._background.run_with_callback(update, function)
         return value
 
-    def mirror(self, prefix: Text | None = None, *, sync_interval_s: float = 5.0) -> BlockingMirror[V]:
-        mirror = self._call(KeyspaceHandle.mirror, prefix, sync_interval_s=sync_interval_s)
+    def mirror(
+        self, prefix: Text | None = None, *, match: Patterns | None = None, sync_interval_s: float = 5.0
+    ) -> BlockingMirror[V]:
+        mirror = self._call(KeyspaceHandle.mirror, prefix, match=match, sync_interval_s=sync_interval_s)
         return BlockingMirror(mirror, self._background)
 
     def lock(self, name: str, *, ttl_ms: int = 10_000, timeout_s: float | None = None) -> BlockingLock:

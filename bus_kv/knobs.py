@@ -25,6 +25,11 @@ TXN_PIECES_MAX = 1000
 SCAN_LIMIT_DEFAULT = 100
 SCAN_LIMIT_MAX = 10_000
 """Items in one page. A page also ends when the reply is full."""
+PATTERNS_MAX = 64
+PATTERNS_BYTES_MAX = 2 * KEY_BYTES_MAX
+"""The patterns of one scan or watch, and their total size. It is that of the two bounds of a range."""
+PATTERN_WORDS_MAX = 32
+"""Parts of a pattern between its dots."""
 PAGE_TIMEOUT_MS = 3500
 """Time limit for one page of a scan or history. It may wait for the index, a flush or the disk."""
 WAIT_MS_MAX = 30_000

@@ -25,14 +25,15 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import shard_map
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import EPOCH, codec_of, context_in, encode_cbor, unshaped
-from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
+from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use, require_format
+from bus_kv.protocol.keys import PATTERNS_FORMAT
 from bus_kv.protocol.messages.base import T, bind, to_wire
 from bus_kv.protocol.messages.delta import MapDelta, apply_delta, decode_delta
 from bus_kv.protocol.messages.events import decode_suspicion
 from bus_kv.protocol.messages.heartbeat import Heartbeat, decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.operations import require_kinds
 from bus_kv.protocol.public_map import PublicMap
-from bus_kv.protocol.requests import DataRequest, InfoRequest, RoutedRequest, SliceRequest, SqlRequest
+from bus_kv.protocol.requests import DataRequest, InfoRequest, RoutedRequest, SliceRequest, SqlRequest, has_patterns
 from bus_kv.protocol.shard_map import NodeState, ShardMap, are_different_clusters, changed_records
 from bus_kv.protocol.status import ClusterStats, Health
 from bus_kv.protocol.verbs import VERBS, decode_request, parse_request
@@ -484,6 +485,8 @@ class NodeMachine(Context):
             request = parse_request(verb, fields, self.sizes)
             if isinstance(request, DataRequest) and request.batch.atomic and self.map.keyspaces:
                 require_kinds(self.map.format, request.batch.kinds)  # a participant's refusal looks like a conflict
+            if has_patterns(request) and self.map.keyspaces:
+                require_format(self.map.format, PATTERNS_FORMAT, "match")
             if scope is not None:
                 scope.check_request(verb, request, self.map)
         except BusKVError as error:

@@ -336,7 +336,7 @@ class Replica:
             tokens = Ranges.of([(query.key, query.key + b"\0")])
         else:
             assert query.end is not None, "a range of tokens has an end"
-            tokens = Ranges.of([(query.start, query.end)])
+            tokens = query.tokens() if isinstance(query, r.ScanRequest) else Ranges.of([(query.start, query.end)])
             if isinstance(query, r.ExportRequest | r.RefreshedRequest):  # their cut has waited for transactions (B2)
                 self._read_page(request, query, tokens)
                 return
@@ -505,7 +505,7 @@ def delete_prefix_batch(query: r.DeletePrefixRequest, page: ScanPage) -> Batch:
     """
     assert query.request_id is not None
     client, number = query.request_id
-    prefix, _ = query.keys or (b"", None)
+    prefix = query.keys.start if query.keys else b""
     marker = (b.DELETE_PREFIX, NO_KEYSPACE + query.start + prefix)
     operations = [marker, *[(b.DELETE, item["key"]) for item in page["items"]]]
     if page["next"] is not None:

@@ -15,6 +15,8 @@ from bus_kv.knobs import MILLISECOND_NS, REFRESH_ROOM
 
 BYTES_PER_COST = 1024
 """The unit of cost is a small operation in a batch. This many bytes cost as much."""
+EXAMINED_PER_COST = 20
+"""So do this many keys that the filter of a scan examines, even if it returns none."""
 REQUEST_COST = 10
 """A request that is not handled in a column."""
 READING_COST = 0.05

@@ -9,10 +9,12 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Condition
+from bus_kv.protocol.keys import parse_patterns
 from bus_kv.routing.strategies import STRATEGIES
 from bus_kv.subjects import is_id
 
 Text: TypeAlias = str | bytes | bytearray | memoryview
+Patterns: TypeAlias = Text | Iterable[Text]
 
 TIMEOUT_S_MAX = 1e9
 
@@ -39,6 +41,13 @@ def as_many(keys: Iterable[Text], name: str = "keys") -> Iterable[Text]:
     if isinstance(keys, Text):
         raise _wrong_kind(name, "a list of keys", keys)
     return keys
+
+
+def as_patterns(match: Patterns | None) -> list[bytes] | None:
+    if match is None:
+        return None
+    patterns = match if isinstance(match, Iterable) and not isinstance(match, Text) else [match]
+    return [*parse_patterns([as_bytes(pattern, "a pattern") for pattern in patterns])]
 
 
 def as_condition(if_version: Condition, *, if_absent: bool = False) -> Condition:

@@ -20,6 +20,7 @@ from typing import Any, overload
 
 from bus_kv.client import queries
 from bus_kv.client.arguments import (
+    Patterns,
     Text,
     as_bound,
     as_bytes,
@@ -560,6 +561,7 @@ class Client(ClientBase):
         end: Text | None = None,
         *,
         prefix: Text | None = None,
+        match: Patterns | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -570,10 +572,14 @@ class Client(ClientBase):
     ) -> AsyncIterator[Entry]:
         """Iterate in key order over [start, end) or a prefix, up to `limit` entries (default: all).
 
+        `match` keeps the keys that match a pattern, or one of up to 64. As in NATS, dots separate tokens, `*` is one
+        token and a last `>` is the rest: `match=["orders.*.paid", "eu.>"]`. The part of each pattern before its first
+        wildcard bounds the work.
+
         Each page of up to `page_size` entries is a snapshot; the scan as a whole is not. In a keyspace with policy
         "hash", entries come in hash order and every scan reads the entire keyspace.
         """
-        fields = queries.range_fields(start, end, prefix, keyspace, consistency)
+        fields = queries.range_fields(start, end, prefix, match, keyspace, consistency)
         check_kind("reverse", reverse, bool)
         check_kind("keys_only", keys_only, bool)
         check_limit(limit)
@@ -589,12 +595,13 @@ class Client(ClientBase):
         end: Text | None = None,
         *,
         prefix: Text | None = None,
+        match: Patterns | None = None,
         consistency: str | None = None,
         keyspace: str = "default",
         timeout_s: float | None = None,
     ) -> int:
-        """Return the number of keys in [start, end) or with a prefix. Like a scan, the count is not a snapshot."""
-        fields = queries.range_fields(start, end, prefix, keyspace, consistency)
+        """Return the number of keys that `scan` would yield. Like a scan, the count is not a snapshot."""
+        fields = queries.range_fields(start, end, prefix, match, keyspace, consistency)
         return await queries.count_pages(TimeLimit(timeout_s, self.timeout_s).on(self.call), fields)
 
     def history(
@@ -612,6 +619,7 @@ class Client(ClientBase):
         prefix: Text | None = None,
         *,
         key: Text | None = None,
+        match: Patterns | None = None,
         since: str | None = None,
         values: bool = False,
         keys_only: bool = False,
@@ -621,6 +629,8 @@ class Client(ClientBase):
     ) -> Watch:
         """Follow the keys with a prefix (default: all), or one `key`: `async for change in db.watch("jobs/")`.
 
+        `match` follows the keys of some patterns instead, as in `scan`: `db.watch(match="orders.*.paid")`.
+
         The watch yields every committed change and expiry once, in order per key, across failovers and moves. It
         begins with its first iteration, or with `await db.watch(…)`. With `values`, it first yields each existing
         key as a put. `since` continues an earlier watch of the same keys at the `cursor` of a change or of the
@@ -629,10 +639,10 @@ class Client(ClientBase):
         Raises CursorTooOld if changes are missing, and ShardUnavailable after an outage of more than `timeout_s`
         seconds (None: never).
         """
-        fields = queries.range_fields(None, None, prefix, keyspace, None)
+        fields = queries.range_fields(None, None, prefix, match, keyspace, None)
+        if [prefix, key, match].count(None) < 2:
+            raise MalformedRequest("a watch has either a prefix or a key or patterns to match")
         if key is not None:
-            if prefix is not None:
-                raise MalformedRequest("a watch has either a prefix or a key")
             fields |= given(key=as_key(key))
         for name, flag in (("values", values), ("keys_only", keys_only), ("details", details)):
             check_kind(name, flag, bool)

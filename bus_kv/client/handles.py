@@ -14,7 +14,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypedDi
 
 from typing_extensions import TypeVar
 
-from bus_kv.client.arguments import Text, as_key, check_scope
+from bus_kv.client.arguments import Patterns, Text, as_key, as_patterns, check_scope
 from bus_kv.client.locks import KeySession, Lock
 from bus_kv.client.mirror import Mirror
 from bus_kv.client.results import Entry, PastVersion, Receipt
@@ -87,7 +87,14 @@ class HandleClient(Database, Protocol):
     ) -> AsyncIterator[PastVersion]: ...
 
     def watch(
-        self, prefix: Text | None, *, since: str | None, values: bool, keys_only: bool, keyspace: str
+        self,
+        prefix: Text | None,
+        *,
+        match: Patterns | None,
+        since: str | None,
+        values: bool,
+        keys_only: bool,
+        keyspace: str,
     ) -> Watch: ...
 
 
@@ -164,15 +171,22 @@ class HandleBase(Generic[V, W]):
         versions = self._db.history(name, limit=limit, keyspace=self.name, timeout_s=timeout_s)
         return (self._type.past(past, name) async for past in versions)
 
-    def mirror(self, prefix: Text | None = None, *, sync_interval_s: float = 5.0) -> Mirror[V]:
+    def mirror(
+        self, prefix: Text | None = None, *, match: Patterns | None = None, sync_interval_s: float = 5.0
+    ) -> Mirror[V]:
         """Keep the keys with a prefix (default: all) in memory: `async with orders.mirror("eu.") as eu:`.
+
+        `match` keeps the keys of some patterns instead, as in `Client.scan`: `orders.mirror(match="*.*.open")`.
 
         The mirror calls its `sync` every `sync_interval_s` seconds. So its `stale_s` stays near or below that time
         while the cluster works.
         """
+        patterns = as_patterns(match)  # an iterator would last for only one watch
 
         def watch(since: str | None, *, values: bool, keys_only: bool) -> Watch:
-            return self._db.watch(prefix, since=since, values=values, keys_only=keys_only, keyspace=self.name)
+            return self._db.watch(
+                prefix, match=patterns, since=since, values=values, keys_only=keys_only, keyspace=self.name
+            )
 
         return Mirror(watch, self._type.decode, sync_interval_s, self._db.timeout_s)
 

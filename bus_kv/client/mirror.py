@@ -41,7 +41,7 @@ class _Contents(Generic[V]):
 
 
 class Mirror(Mapping[str, V]):
-    """A read-only mapping of the keys with a prefix, which a watch keeps current. A handle's `mirror` returns it.
+    """A read-only mapping of the keys of a prefix or of patterns, which a watch keeps current: see a handle's `mirror`.
 
     async with settings.mirror("flags/") as flags:
         limit = flags.get("flags/limit", 10)

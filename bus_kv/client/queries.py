@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import UUID
 
-from bus_kv.client.arguments import Text, as_bytes, as_timeout, check_kind, check_scope
+from bus_kv.client.arguments import Patterns, Text, as_bytes, as_patterns, as_timeout, check_kind, check_scope
 from bus_kv.client.results import Receipt
 from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, OutcomeUnknown, SqlFailed
 from bus_kv.protocol import replies
@@ -97,13 +97,18 @@ async def count_pages(call: SendVerb, fields: dict[str, object]) -> int:
 
 
 def range_fields(
-    start: Text | None, end: Text | None, prefix: Text | None, keyspace: str, consistency: str | None
+    start: Text | None,
+    end: Text | None,
+    prefix: Text | None,
+    match: Patterns | None,
+    keyspace: str,
+    consistency: str | None,
 ) -> dict[str, object]:
     """Validate a scan's bounds and return its request fields."""
     check_scope(keyspace, consistency)
     named = {"start": start, "end": end, "prefix": prefix}
     bounds = {name: as_bytes(bound, name) for name, bound in named.items() if bound is not None}
-    return bounds | given(keyspace=keyspace, consistency=consistency)
+    return bounds | given(match=as_patterns(match), keyspace=keyspace, consistency=consistency)
 
 
 async def sql_pages(

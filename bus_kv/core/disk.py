@@ -15,6 +15,7 @@ from msgspec import Struct
 from bus_kv.protocol.amnesia import AmnesiaByGroup
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.integrity import Damage
+from bus_kv.protocol.keys import KeySet
 from bus_kv.protocol.logged import LoggedBatch, Returned
 from bus_kv.protocol.messages.scrub import BucketSum, SumsWanted
 from bus_kv.protocol.messages.snapshot import ChunkCursor
@@ -452,13 +453,13 @@ class OplogPage(NamedTuple):
 class ChangesRead(DiskQuery[OplogPage]):
     """Read the oplog of `ranges` in the order of versions, after `after` and up to `last`.
 
-    The read ends after `limit` rows, or when their values reach `bytes_max`. In a hash keyspace, `keys` is the range
-    that the user's key must be in.
+    The read ends after `limit` rows, or when their values reach `bytes_max`. The user's key must be in `keys`, and
+    `ranges` must lie within their tokens.
     """
 
     group: str
     ranges: Ranges
-    keys: tuple[bytes, bytes | None]
+    keys: KeySet
     after: tuple[int, int]
     last: tuple[int, int]
     limit: int

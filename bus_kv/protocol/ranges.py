@@ -98,6 +98,10 @@ class Ranges(tuple[bytes, ...]):
         at = bisect_right(self, start)
         return end <= start or (at % 2 == 1 and end <= self[at])
 
+    def overlaps(self, start: bytes, end: bytes) -> bool:
+        """Return whether the set contains a token of [start, end)."""
+        return start < end and bool(self.clipped(start, end))
+
     def clipped(self, start: bytes, end: bytes) -> Ranges:
         """Return the part of the set in [start, end), which must not be empty. This is much faster than `&`."""
         first, last = bisect_right(self, start), bisect_left(self, end)

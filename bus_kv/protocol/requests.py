@@ -11,15 +11,14 @@ from bus_kv import knobs
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.keys import KeySet, lower_end
 from bus_kv.protocol.operations import KINDS
-from bus_kv.protocol.ranges import position_of
+from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, position_of
 from bus_kv.protocol.sql import Parameters
 from bus_kv.protocol.watch import ChangesRequest
 
 RequestId: TypeAlias = tuple[str, int]
 """(client, number)."""
-KeyRange: TypeAlias = tuple[bytes, bytes | None]
-"""[start, end)"""
 
 
 @dataclass(slots=True)
@@ -58,10 +57,11 @@ class RangeRequest:
     verb: str = field(default="scan", init=False)
     """On the wire, all kinds have the form of a scan."""
 
-    def _as_scan(self, keys: KeyRange | None = None, **own: object) -> dict[str, object]:
+    def _as_scan(self, keys: KeySet | None = None, **own: object) -> dict[str, object]:
+        wanted = keys and {"start": keys.start, "end": keys.end} | given(match=[*keys.patterns] or None)
         fields: dict[str, object] = {"start": self.start, "end": self.end, "limit": knobs.SCAN_LIMIT_DEFAULT}
         fields |= {"reverse": False, "keys_only": False, "count_only": False, "erase": None}
-        fields |= {"keys": keys and dict(zip(("start", "end"), keys, strict=True)), "consistency": self.consistency}
+        fields |= {"keys": wanted, "consistency": self.consistency}
         return fields | own
 
 
@@ -73,10 +73,17 @@ class ScanRequest(RangeRequest):
     reverse: bool = False
     keys_only: bool = False
     count_only: bool = False
-    keys: KeyRange | None = None
-    """Filter on the keys in a hash keyspace, where positions are not in key order."""
+    keys: KeySet | None = None
+    """Filter on the keys: the patterns, and the range in a hash keyspace, where positions are not in key order."""
     cursor: tuple[str, bytes] | None = None
     """The decoded cursor, (kind, position or key), until `locate` applies it."""
+    examined: int = field(default=0, compare=False)
+    """The work that the filter has cost a replica, in examined keys."""
+
+    def tokens(self) -> Ranges:
+        """Return the ranges that a replica has to read."""
+        tokens = Ranges.of([(self.start, self.end or ALL_TOKENS[1])])
+        return self.keys.tokens(self.start[:PREFIX_BYTES]).clipped(*tokens) if self.keys and tokens else tokens
 
     def to_wire(self) -> dict[str, object]:
         flags = {"reverse": self.reverse, "keys_only": self.keys_only, "count_only": self.count_only}
@@ -90,7 +97,7 @@ class DeletePrefixRequest(RangeRequest):
     request_id: RequestId | None
     """None until the gateway has assigned one."""
     limit: int = knobs.DELETE_PREFIX_KEYS_MAX
-    keys: KeyRange | None = None
+    keys: KeySet | None = None
     cursor: tuple[str, bytes] | None = None
 
     def scan(self, start: bytes, end: bytes | None) -> ScanRequest:
@@ -247,6 +254,7 @@ class Body(TypedDict, total=False):
     start: bytes | None
     end: bytes | None
     prefix: bytes | None
+    match: list[bytes] | None
     limit: int
     cursor: str | None
     reverse: bool
@@ -310,11 +318,15 @@ def is_reverse(request: RangeRequest) -> bool:
     return isinstance(request, ScanRequest) and request.reverse
 
 
+def has_patterns(request: Request) -> bool:
+    return isinstance(request, ScanRequest | ChangesRequest) and bool(request.keys and request.keys.patterns)
+
+
 def locate(request: RangeRequest, policy: str) -> None:
     """Convert the request's bounds to positions under this keyspace policy, and apply its cursor."""
     if policy == "hash" and isinstance(request, ScanRequest | DeletePrefixRequest):
         if request.start or request.end is not None:
-            request.keys = request.start, request.end
+            request.keys = KeySet.of(request.start, request.end, request.keys.patterns if request.keys else ())
         request.start, request.end = b"", None
     if not isinstance(request, ScanRequest | RefreshedRequest | DeletePrefixRequest) or request.cursor is None:
         return
@@ -325,16 +337,6 @@ def locate(request: RangeRequest, policy: str) -> None:
         request.end = lower_end(request.end, position)
     else:
         request.start = max(request.start, position)
-
-
-def lower_end(*ends: bytes | None) -> bytes | None:
-    return min((end for end in ends if end is not None), default=None)
-
-
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Return the first key after all keys with this prefix, or None if there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 def make_cursor(request: RangeRequest, position: bytes) -> str:

@@ -17,6 +17,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.codec import Codec, decode_body
+from bus_kv.protocol.keys import ALL_KEYS, KeySet, lower_end, parse_patterns, prefix_end
 from bus_kv.protocol.operations import (
     KEY_VERBS,
     KeyArguments,
@@ -91,7 +92,7 @@ class DeletionFields(Fields, kw_only=True):
 
     def deletion(self, head: Head, prefix: bytes) -> r.Request:
         cursor = None if self.cursor is None else r.parse_cursor(self.cursor, reverse=False)
-        bounds = prefix, r.prefix_end(prefix)
+        bounds = prefix, prefix_end(prefix)
         return r.DeletePrefixRequest(
             head.keyspace, head.consistency, *bounds, request_id=head.request_id, cursor=cursor
         )
@@ -160,7 +161,7 @@ class RangeFields(Fields):
     start: bytes = b""
     end: bytes | UnsetType = UNSET
 
-    def bounds(self) -> r.KeyRange:
+    def bounds(self) -> tuple[bytes, bytes | None]:
         return self.start, None if self.end is UNSET else self.end
 
 
@@ -172,7 +173,7 @@ class PageFields(RangeFields):
     export: tuple[VersionField, VersionField] | None = None
     refreshed: tuple[VersionField, VersionField] | None = None
 
-    def scan(self, keyspace: str, consistency: str | None, keys: r.KeyRange | None = None) -> r.AnyRangeRequest:
+    def scan(self, keyspace: str, consistency: str | None, keys: KeySet | None = None) -> r.AnyRangeRequest:
         start, end = self.bounds()
         if self.export:
             return r.ExportRequest(keyspace, "quorum", start, end, versions=self.export)
@@ -184,17 +185,19 @@ class PageFields(RangeFields):
 
 class ScanFields(PageFields):
     prefix: bytes = b""
+    match: object = None
     cursor: str | None = None
 
     def request(self, head: Head) -> r.Request:
-        request = self.scan(head.keyspace, head.consistency)
+        patterns = parse_patterns(self.match)
+        request = self.scan(head.keyspace, head.consistency, KeySet.of(patterns=patterns) if patterns else None)
         if self.export and self != ScanFields(start=self.start, end=self.end, export=self.export):
             raise MalformedRequest("a scan with export takes only start and end")
-        if self.refreshed and (self.prefix or self.reverse or self.count_only):
+        if self.refreshed and (self.prefix or patterns or self.reverse or self.count_only):
             raise MalformedRequest("a scan with refreshed takes only start, end, limit and cursor")
         if self.prefix:
             request.start = max(request.start, self.prefix)
-            request.end = r.lower_end(request.end, r.prefix_end(self.prefix))
+            request.end = lower_end(request.end, prefix_end(self.prefix))
         if self.cursor is not None and isinstance(request, r.ScanRequest | r.RefreshedRequest):
             request.cursor = r.parse_cursor(self.cursor, self.reverse)
         return request
@@ -212,6 +215,7 @@ class HistoryFields(KeyArguments, Fields):
 class ChangesFields(Fields):
     prefix: bytes = b""
     key: bytes | UnsetType = UNSET
+    match: object = None
     cursor: _Text | None = None
     values: bool = False
     wait_ms: Annotated[int, Meta(ge=0, le=knobs.WAIT_MS_MAX)] = 0
@@ -224,7 +228,10 @@ class ChangesFields(Fields):
             b.check_keys([self.prefix if self.key is UNSET else self.key])
         if self.key and self.prefix:
             raise MalformedRequest("changes has both key and prefix; keep one")
-        keys = (self.key, self.key + b"\0") if self.key else (self.prefix, r.prefix_end(self.prefix))
+        if self.match is not None and (self.key or self.prefix):
+            raise MalformedRequest(f"changes has both match and {'key' if self.key else 'prefix'}; keep one")
+        start, end = (self.key, self.key + b"\0") if self.key else (self.prefix, prefix_end(self.prefix))
+        keys = KeySet.of(start, end, parse_patterns(self.match))
         values = self.values and self.cursor is None
         flags = self.keys_only, self.details
         return ChangesRequest(head.keyspace, keys, self.cursor, values, self.wait_ms, self.limit, *flags)
@@ -466,6 +473,13 @@ class ShardScanFields(PageFields):
     keys: object = None
 
 
+class KeySetFields(RangeFields):
+    match: object = None
+
+    def keys(self) -> KeySet:
+        return KeySet.of(*self.bounds(), parse_patterns(self.match))
+
+
 class ShardHistoryFields(KeyArguments):
     limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
     before: VersionField | None = None
@@ -474,11 +488,13 @@ class ShardHistoryFields(KeyArguments):
 def parse_shard_scan(body: object) -> r.AnyRangeRequest:
     """Parse the field `scan` of a shard request."""
     scan = _read(_without_nulls(body), ShardScanFields, "scan")
-    keys = None if scan.keys is None else _read(_without_nulls(scan.keys), RangeFields, "keys").bounds()
+    keys = None if scan.keys is None else _read(_without_nulls(scan.keys), KeySetFields, "keys").keys()
+    if keys and keys.patterns and (scan.erase is not None or scan.export or scan.refreshed):
+        raise MalformedRequest("erase, export and refreshed take no match")
     if scan.erase is None:
         return scan.scan("default", scan.consistency, keys)
     id, limit = parse_request_id(":".join(map(str, scan.erase))), min(scan.limit, knobs.DELETE_PREFIX_KEYS_MAX)
-    prefix, _ = keys or (b"", None)
+    prefix = (keys or ALL_KEYS).start
     if scan.count_only or scan.export or scan.refreshed or len(scan.start + prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
         raise MalformedRequest("erase takes a start that is a key, and no count_only or export")
     return r.DeletePrefixRequest("default", scan.consistency, *scan.bounds(), request_id=id, limit=limit, keys=keys)

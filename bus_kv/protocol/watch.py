@@ -18,7 +18,8 @@ from msgspec import DecodeError, Meta, msgpack
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import EPOCH, SEQ, Count, Id, Position
-from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, position_of, token_range
+from bus_kv.protocol.keys import KeySet
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of, token_range
 
 Point: TypeAlias = tuple[Count, Count, Count]
 """(epoch, seq, map version of the group's ranges). The third number reveals a range that was deleted and recreated."""
@@ -45,8 +46,7 @@ class ChangesRequest:
     """The verb `changes`. Equal requests share one reply."""
 
     keyspace: str
-    keys: tuple[bytes, bytes | None]
-    """The watched keys, [start, end)."""
+    keys: KeySet
     cursor: str | None = None
     values: bool = False
     wait_ms: int = 0
@@ -65,16 +65,16 @@ class Read:
 
     group: Id
     segments: Annotated[tuple[Subrange, ...], Meta(min_length=1, max_length=SUBRANGES_MAX)]
-    keys: tuple[bytes, bytes | None]
+    keys: KeySet
     values: bool
     limit: Annotated[int, Meta(gt=0, le=10**4)]
     keys_only: bool
     details: bool
 
     @property
-    def watched(self) -> tuple[bytes, bytes]:
-        """The range of tokens that contains the watched keys."""
-        return watched_tokens(self.segments[0].start[:PREFIX_BYTES], self.keys)
+    def watched(self) -> Ranges:
+        """The tokens that contain the watched keys, in all groups."""
+        return self.keys.tokens(self.segments[0].start[:PREFIX_BYTES])
 
 
 _Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
@@ -86,7 +86,7 @@ class Wait:
 
     group: Id
     prefix: _Prefix
-    keys: tuple[bytes, bytes | None]
+    keys: KeySet
     after: Position
     duration_ns: Count
 
@@ -173,8 +173,8 @@ def log_position(point: Point) -> Position:
     return point[EPOCH], point[SEQ]
 
 
-def scope_of(keyspace: str, keys: tuple[bytes, bytes | None]) -> int:
-    """Return `Cursor.scope` for a watch of the keys [start, end)."""
+def scope_of(keyspace: str, keys: KeySet) -> int:
+    """Return `Cursor.scope` for a watch of these keys."""
     return crc32(repr((keyspace, keys)).encode())
 
 
@@ -203,12 +203,12 @@ def joined(subranges: Iterable[Subrange]) -> list[Subrange]:
     return merged
 
 
-def watched_tokens(prefix: bytes, keys: tuple[bytes, bytes | None]) -> tuple[bytes, bytes]:
-    """Return the range of tokens that contains the watched keys. Under policy `hash` a prefix is everywhere."""
-    start, end = keys
-    if keyspace_in(prefix)[1] == "range":
-        return token_range(prefix, start, end)
-    if end == start + b"\0":
-        position = position_of("hash", start)
-        return token_range(prefix, position, position + b"\0")
-    return token_range(prefix)
+def aligned(subranges: Sequence[Subrange], watched: Ranges) -> list[Subrange]:
+    """Let each of these adjacent subranges but the first begin at a watched token, and drop those that have none.
+
+    The tokens between two watched ranges then go with the earlier range. So no group is read for them, and all cursors
+    of a watch agree on whose point they have. At least one token must be watched.
+    """
+    kept = [(own[0], point) for start, end, point in subranges if (own := watched.clipped(start, end))]
+    bounds = [subranges[0].start, *[start for start, _ in kept[1:]], subranges[-1].end]
+    return [Subrange(*ends, point) for ends, (_, point) in zip(pairwise(bounds), kept, strict=True)]

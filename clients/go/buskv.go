@@ -166,6 +166,16 @@ func Start(start string) Option   { return field("start", start) }
 func End(end string) Option       { return field("end", end) }
 func Reverse() Option             { return Option{"reverse": true} }
 
+// Match keeps the keys that match one of up to 64 patterns. It applies to Keys and Scan. As in NATS,
+// dots separate tokens, "*" is one token, and a last ">" is the rest.
+func Match(patterns ...string) Option {
+	encoded := make([][]byte, len(patterns))
+	for i, pattern := range patterns {
+		encoded[i] = []byte(pattern)
+	}
+	return Option{"match": encoded}
+}
+
 // UpdatesOnly, MetaOnly and ResumeFrom apply to Watch. ResumeFrom takes the Cursor of an entry.
 // The resumed watch misses no later change, but may repeat some up to that entry.
 func UpdatesOnly() Option             { return Option{"values": false} }
@@ -381,14 +391,40 @@ func (w *KeyWatcher) Stop() error            { w.end(nil); return nil }
 func (w *KeyWatcher) Err() error             { return context.Cause(w.ctx) }
 func (w *KeyWatcher) Lag() time.Duration     { return time.Duration(w.lagMs.Load()) * time.Millisecond }
 
-// Watch follows one key, or a prefix if keys ends in ">". As in NATS KV, it delivers the current
-// values, then nil, then every change. An expiry is a KeyValuePurge. It outlasts any outage.
+// Watch follows one key, a pattern as in Match, or any prefix followed by ">". As in NATS KV, it delivers
+// the current values, then nil, then every change. An expiry is a KeyValuePurge. It outlasts any outage.
 func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*KeyWatcher, error) {
-	body := field("key", keys)
-	if slices.Contains(strings.Split(keys, "."), "*") {
-		return nil, fail("MALFORMED_REQUEST", "* is not supported; watch a prefix", false).err()
-	} else if prefix, ok := strings.CutSuffix(keys, ">"); ok {
-		body = Prefix(prefix)
+	return kv.WatchFiltered(ctx, []string{keys}, opts...)
+}
+
+// WatchAll follows all keys.
+func (kv *KeyValue) WatchAll(ctx context.Context, opts ...Option) (*KeyWatcher, error) {
+	return kv.WatchFiltered(ctx, nil, opts...)
+}
+
+// filterOf returns the fields for the keys of a watch. One key or prefix needs no pattern, so it may have any bytes.
+func filterOf(filters []string) (Option, error) {
+	if len(filters) == 0 {
+		return Option{}, nil
+	} else if len(filters) == 1 && !slices.Contains(strings.Split(filters[0], "."), "*") {
+		if prefix, ok := strings.CutSuffix(filters[0], ">"); ok {
+			return Prefix(prefix), nil
+		}
+		return field("key", filters[0]), nil
+	}
+	for _, filter := range filters {
+		if strings.HasSuffix(filter, ">") && !strings.HasSuffix("."+filter, ".>") {
+			return nil, fail("MALFORMED_REQUEST", `beside * or other filters, ">" must follow a dot`, false).err()
+		}
+	}
+	return Match(filters...), nil
+}
+
+// WatchFiltered is Watch for the keys that match one of up to 64 patterns, or for all keys if there is none.
+func (kv *KeyValue) WatchFiltered(ctx context.Context, keys []string, opts ...Option) (*KeyWatcher, error) {
+	body, err := filterOf(keys)
+	if err != nil {
+		return nil, err
 	}
 	body = merge(body, Option{"values": true, "limit": 1000}, merge(opts...))
 	page := kv.call(ctx, "changes", body)[0]

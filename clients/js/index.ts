@@ -44,10 +44,19 @@ export type Read = InKeyspace & { key: Payload; revision: Revision | null };
 /** The result of an operation. A write has `found` if the key existed, and then any `previous` value. */
 export type Result = Partial<KvEntry> & { found: boolean; previous?: Uint8Array; error?: KvError };
 /** The range includes `start` and excludes `end`. */
-export type ScanOptions = { prefix?: Payload; start?: Payload; end?: Payload; reverse?: boolean };
-/** `key` is one key, or a prefix followed by ">". `resumeFrom` is the `cursor` of an entry. */
+export type ScanOptions = {
+  prefix?: Payload;
+  start?: Payload;
+  end?: Payload;
+  /** Up to 64 patterns. As in NATS, dots separate tokens, "*" is one token, and ">" the rest. */
+  match?: Payload | Payload[];
+  reverse?: boolean;
+};
+/** One key, any prefix followed by ">", or patterns as in `ScanOptions.match`. */
+export type KeyFilter = string | string[];
+/** `resumeFrom` is the `cursor` of an entry. */
 export type WatchOptions = {
-  key?: string;
+  key?: KeyFilter;
   include?: "" | "updates";
   headers_only?: boolean;
   ignoreDeletes?: boolean;
@@ -267,10 +276,10 @@ export class KV {
     return new Contender(send, this.keyspace, name, opts).acquire();
   }
 
-  /** Iterates over keys in order. The filter is one key, or a prefix followed by ">". */
-  async keys(filter = ">", opts?: CallOptions): Promise<AsyncIterable<string>> {
-    const { key, prefix } = filterOf(filter);
-    const range = key ? { start: key, end: Buffer.concat([key, Buffer.of(0)]) } : { prefix };
+  /** Iterates over keys in order. */
+  async keys(filter: KeyFilter = ">", opts?: CallOptions): Promise<AsyncIterable<string>> {
+    const { key, ...others } = filterOf(filter);
+    const range = key ? { start: key, end: Buffer.concat([key, Buffer.of(0)]) } : others;
     const entries = this.scan({ ...opts, ...range, keysOnly: true });
     return (async function* () {
       for await (const entry of entries) yield entry.key;
@@ -283,6 +292,7 @@ export class KV {
     for (const name of ["prefix", "start", "end"] as const) {
       if (opts[name] !== undefined) body[name] = bytesOf(opts[name]);
     }
+    if (opts.match !== undefined) body.match = [opts.match].flat().map((own) => bytesOf(own));
     while (body.cursor !== null) {
       const page = checked(await this.#call("scan", body, [], opts));
       yield* (page.items as Fields[]).map((item) => entryOf(item));
@@ -663,10 +673,20 @@ function encode(op: Op & InKeyspace): Fields {
   return fields;
 }
 
-function filterOf(filter: string): { key?: Buffer; prefix?: Buffer } {
-  if (typeof filter !== "string") throw new TypeError("the filter must be one key or prefix");
-  if (filter.split(".").includes("*")) throw new TypeError("* is not supported; use a prefix");
-  return filter.endsWith(">") ? { prefix: bytesOf(filter.slice(0, -1)) } : { key: bytesOf(filter) };
+/** One key or prefix needs no pattern, so it may have any bytes. No filter at all means all keys. */
+function filterOf(filter: KeyFilter): { key?: Buffer; prefix?: Buffer; match?: Buffer[] } {
+  const filters = [filter].flat();
+  if (!filters.every((own) => typeof own === "string")) {
+    throw new TypeError("the filter must be a string or an array of strings");
+  }
+  const [first = ">"] = filters;
+  if (filters.length <= 1 && !first.split(".").includes("*")) {
+    return first.endsWith(">") ? { prefix: bytesOf(first.slice(0, -1)) } : { key: bytesOf(first) };
+  }
+  if (filters.some((own) => /[^.]>$/.test(own))) {
+    throw new TypeError('beside * or other filters, ">" must follow a dot');
+  }
+  return { match: filters.map((own) => bytesOf(own)) };
 }
 
 const revisionOf = (fields: Fields): Revision | undefined => fields.version?.join(".");

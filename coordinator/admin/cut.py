@@ -15,6 +15,7 @@ from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.admin_replies import KeyspaceAtCut, TakenCut
 from bus_kv.protocol.codec import unshaped
+from bus_kv.protocol.keys import ALL_KEYS
 from bus_kv.protocol.messages.base import Ask, Refused, bind
 from bus_kv.protocol.messages.cut import Drain, Drained, Resume, Resumed, Stop, Stopped
 from bus_kv.protocol.ranges import token_range
@@ -115,7 +116,7 @@ class _Cut:
                 for start, end, group, _ in map.group_ranges(name)
             ]
             empty = [Subrange(*token_range(keyspace.prefix), BEGINNING)]
-            cursor = Cursor(scope_of(name, (b"", None)), keyspace.identity, empty)
+            cursor = Cursor(scope_of(name, ALL_KEYS), keyspace.identity, empty)
             shards = map.ordered(name)
             bounds = [s.start for s in shards[1:] if keyspace.policy == "range" and not s.is_auto]
             keyspaces[name] = KeyspaceAtCut(

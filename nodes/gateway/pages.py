@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from bus_kv.errors import BusKVError, NoShard, ShardUnknown
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import replies
 from bus_kv.protocol import requests as r
 from bus_kv.protocol.codec import EPOCH, shaped
-from bus_kv.protocol.ranges import HASH_BYTES
+from bus_kv.protocol.ranges import HASH_BYTES, token_range
 from bus_kv.protocol.replies import GroupReply, VerbReply
 from bus_kv.protocol.shard_map import DeletedRange, GroupRange, ShardMap
 from bus_kv.routing.router import being_replaced
@@ -75,10 +77,17 @@ class Page:
             group = self._plan_visits([id for _, id in sorted(owners)], map)
             self.handed, self._has_cursors = map.handed(group) if group else None, map.format >= CURSORS_FORMAT
             return group
+        wanted = None
+        if known and found and isinstance(request, r.ScanRequest) and request.keys:  # skip groups between the patterns
+            start, end = token_range(known.prefix, request.start, request.end)
+            wanted = replace(request, start=start, end=end).tokens()
+            found = [s for s in found if wanted.overlaps(*token_range(known.prefix, s.start, s.end))]
         if not found:
             return None
         group_range = found[-1 if r.is_reverse(request) else 0]
         clipped, self._resume_at = r.within(request, group_range.start, group_range.end)
+        if known and wanted and wanted == wanted.clipped(*token_range(known.prefix, clipped.start, clipped.end)):
+            self._resume_at = None  # no other group has a match
         self.has_changed |= self.group_request is not request and self.group_request != clipped
         self.group_request = clipped
         return group_range.group
@@ -168,7 +177,7 @@ class Page:
         rest = [each.start for each in self._group_ranges if each.group in self._groups[1:]]
         rest += [request.start] if self._is_skipped else [] if page["next"] is None else [page["next"]]
         result = replies.OperationResult(deleted=page["deleted"], version=page["version"], more=bool(rest))
-        position, (prefix, _) = max(request.start, min(rest, default=b"")), request.keys or (b"", None)
+        position, prefix = max(request.start, min(rest, default=b"")), request.keys.start if request.keys else b""
         if rest and self._has_cursors:  # the log names position and prefix in one key
             result["cursor"] = r.make_cursor(request, position[: KEY_BYTES_MAX + HASH_BYTES - len(prefix)])
         return result

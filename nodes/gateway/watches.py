@@ -21,10 +21,10 @@ from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import watch
 from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import Codec, encode_body, unshaped
+from bus_kv.protocol.keys import KeySet
 from bus_kv.protocol.messages.base import Refused, bind
 from bus_kv.protocol.messages.watch import AwaitChange, ChangesReply, KeyChanges, ReadChanges, Woken
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
-from bus_kv.protocol.requests import KeyRange
 from bus_kv.protocol.shard_map import Group, NodeState, ShardMap, ShardState, changed_records, suspect_after_ns
 from bus_kv.protocol.watch import (
     BEGINNING,
@@ -152,12 +152,12 @@ class Watches:
         """The other polls that read at the next tick."""
         self._ready: deque[_Poll] = deque()
         """The polls whose tick has come, and that wait for a turn."""
-        self._waits: OrderedDict[tuple[str, bytes, KeyRange], _Wait] = OrderedDict()
+        self._waits: OrderedDict[tuple[str, bytes, KeySet], _Wait] = OrderedDict()
         """Oldest first."""
         self.timers = Timers[_Poll]()
         self._avoid_until_ns: dict[str, int] = {}
         self.clients = 0
-        """The requests that await the reply of a poll."""
+        """The requests that await the reply of a poll. Each counts once per pattern."""
         self._tick_ns = self._last_id = 0
 
     def start(self, request: ChangesRequest, reply_to: ReplyTo) -> None:
@@ -177,7 +177,7 @@ class Watches:
         except BusKVError as error:
             self._requests.send(reply_to, error)
             return
-        self.clients += 1
+        self.clients += request.keys.weight
         poll.clients.append(reply_to)
 
     def _end_ns(self, wait_ns: int, poll_id: int) -> int:
@@ -352,7 +352,7 @@ class Watches:
     def _expect_wake_up(self, poll: _Poll) -> None:
         self.timers.start(poll.id, min([wait.until_ns + LATE_NS for wait in poll.waits], default=poll.until_ns), poll)
 
-    def _on_woken(self, name: tuple[str, bytes, KeyRange], ended: _Wait, reply: Woken | Refused) -> None:
+    def _on_woken(self, name: tuple[str, bytes, KeySet], ended: _Wait, reply: Woken | Refused) -> None:
         """Continue the polls of a wait. If it has lasted its whole time, their keys have not changed."""
         if self._waits.get(name) is ended:
             del self._waits[name]
@@ -433,7 +433,7 @@ class Watches:
         """Send the same reply to all clients of the poll. It is encoded once per codec."""
         clients, poll.clients, poll.sources = poll.clients, [], []
         poll.leave_waits()
-        self.clients -= len(clients)
+        self.clients -= len(clients) * poll.request.keys.weight
         self.timers.stop(poll.id)
         if self._polls.get(poll.request) is poll:
             del self._polls[poll.request]
@@ -481,7 +481,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
         return Cursor(scope, keyspace.identity, [Subrange(*token_range(keyspace.prefix), point)])
     cursor = Cursor.decode(request.cursor)
     if cursor.scope != scope:
-        raise MalformedRequest("cursor must come from a watch of the same keyspace and prefix or key")
+        raise MalformedRequest("cursor must come from a watch of the same keyspace and prefix, key or patterns")
     return cursor
 
 
@@ -495,15 +495,19 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
         anew = Cursor(cursor.scope, keyspace.identity, [Subrange(*token_range(keyspace.prefix), BEGINNING)])
         raise _too_old("the cursor is from a deleted or replaced keyspace of this name, or from another cluster", anew)
-    low, high = watch.watched_tokens(keyspace.prefix, request.keys)
+    watched, given = request.keys.tokens(keyspace.prefix), watch.joined(cursor.subranges)
+    low, high = watched[0], watched[-1]
     group_ranges = [token_range(keyspace.prefix, s.start, s.end) for s in map.group_ranges(request.keyspace)]
     bounds = [bound for pair in group_ranges for bound in pair if low < bound < high]
-    if any(not low < subrange.start < high for subrange in watch.joined(cursor.subranges)[1:]):
+    if any(not low < subrange.start <= high for subrange in given[1:]):
         raise MalformedRequest("cursor must be the cursor of an earlier reply")
+    subranges = watch.aligned(watch.divided(given, bounds), watched)
+    if watch.joined(subranges) != given:
+        cursor = replace(cursor, subranges=subranges)
 
     owned: dict[tuple[str, str, bool], list[Subrange]] = {}
     gaps, is_deleted = [], False
-    for subrange in watch.divided(watch.joined(cursor.subranges), bounds):
+    for subrange in subranges:
         start, end, point = subrange
         shard = map.shard_at(request.keyspace, max(start, low)[PREFIX_BYTES:])
         if shard is not None and shard.state is not ShardState.DELETED:

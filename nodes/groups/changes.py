@@ -10,15 +10,16 @@ from bus_kv.core.timers import Timers
 from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, Overloaded
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, WAIT_MS_MAX
 from bus_kv.protocol.batch import Version
+from bus_kv.protocol.keys import ALL_KEYS
 from bus_kv.protocol.messages.base import Refused, Reply
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges, Woken
-from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
+from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.watch import Point, Read, Subrange, Wait, divided, log_position
 from nodes.context import Context
 from nodes.kv.changes import FOREIGN, RECREATED, Respond, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
-from nodes.kv.recent import Keys, KeysIndex
+from nodes.kv.recent import Keys, KeysIndex, matching
 from nodes.kv.request import GroupResult, Request
 from nodes.replica import Replica, Replicas
 
@@ -67,6 +68,8 @@ class Feeds:
         """The keys of the waiters that a write has woken within BUSY_NS, oldest first."""
         self._busy: set[Keys] = set()
         """Those of them that were waited for again."""
+        self._weight = 0
+        """The sum of `KeySet.weight` over the waiters."""
         self._last_id = 0
 
     def _up_to_date(self, group: str) -> Replica | None:
@@ -95,8 +98,8 @@ class Feeds:
         if replica is None:
             respond(NotPrimary(f"this node is not up to date in group {read.group}"))
             return
-        low, high = read.watched
-        if not all(max(start, low) < min(end, high) for start, end, _ in read.segments):
+        watched = read.watched
+        if not all(watched.overlaps(start, end) for start, end, _ in read.segments):
             respond(MalformedRequest("a subrange has none of the watched keys"))
             return
         if len(points) == len(read.segments):
@@ -126,7 +129,7 @@ class Feeds:
             return
         deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         if read.values and read.segments[0].point is None:
-            _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
+            _read_values(replica, read, deadline_ns, respond)
         else:
             confirm = partial(_read_position, replica, read, deadline_ns, respond)
             replica.store.blocked_reads.when_resolved(ranges, "quorum", deadline_ns, confirm, respond)
@@ -143,7 +146,7 @@ class Feeds:
         """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
         replica, waiting = self._up_to_date(wait.group), self._waiting.get(wait.group)
         is_replaced = waiting is not None and waiting.replica is not replica
-        if replica is None or is_replaced or len(self.timers) >= WAITERS_PER_POLL * self._node.knobs.polls_max:
+        if replica is None or is_replaced or self._weight >= WAITERS_PER_POLL * self._node.knobs.polls_max:
             reply(Woken(wait.after))
             return
         self._watch(replica)
@@ -160,6 +163,7 @@ class Feeds:
         self._last_id += 1
         waiter = _Waiter(self._last_id, waiting, keys, wait.after, reply)
         waiting.all[waiter] = None
+        self._weight += wait.keys.weight
         waiting.by_keys.add(keys, waiter)
         self.timers.start(waiter.id, now_ns + min(wait.duration_ns, WAIT_MS_MAX * MILLISECOND_NS), waiter)
 
@@ -185,7 +189,8 @@ class Feeds:
                 continue
             suspects = [*waiting.all] if seen < recent.after else waiting.by_keys.find(recent.tokens_after(seen))
             for waiter in suspects:
-                if _may_have_changed(replica, waiter.keys, waiter.quiet):
+                # To match the writes again for each waiter would cost more than a rare wake-up in vain.
+                if waiter.keys.set.has_stars or _may_have_changed(replica, waiter.keys, waiter.quiet):
                     self._wake(waiter)
                     self._busy.discard(waiter.keys)
                     changed_ns[waiter.keys] = now_ns
@@ -210,6 +215,7 @@ class Feeds:
         self.timers.stop(waiter.id)
         waiting.by_keys.remove(waiter.keys, waiter)
         del waiting.all[waiter]
+        self._weight -= waiter.keys.set.weight
         if not waiting.all:
             self.timers.stop(waiting.id)
             del self._waiting[waiting.replica.id]
@@ -218,7 +224,12 @@ class Feeds:
 
 def _may_have_changed(replica: Replica, keys: Keys, after: Version) -> bool:
     recent = replica.store.recent
-    return after < recent.after or any(chunk.find(keys, after) for chunk in recent.chunks_after(after))
+    if after < recent.after:
+        return True
+    if keys.set.has_stars:
+        found, stopped = matching(recent.chunks_after(after), keys, after)
+        return bool(found or stopped)
+    return any(chunk.find(keys, after) for chunk in recent.chunks_after(after))
 
 
 def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Respond) -> None:
@@ -238,8 +249,9 @@ def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Resp
     replica.log.reply_when_confirmed("quorum", deadline_ns, respond, result, replica.log.applied_seq)
 
 
-def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
+def _read_values(replica: Replica, read: Read, deadline_ns: int, respond: Respond) -> None:
     """Scan a page of the first subrange at QUORUM. The tokens of the page get the position at which it was read."""
+    tokens = read.watched.clipped(read.segments[0].start, read.segments[0].end)
 
     def on_page(request: Request, page: GroupResult) -> None:
         if isinstance(page, BusKVError):
@@ -248,7 +260,7 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
         assert isinstance(page, dict)
         assert "items" in page
         following = page["next"]
-        done, *rest = divided(read.segments[:1], [following] if following and following < tokens[1] else [])
+        done, *rest = divided(read.segments[:1], [following] if following and following < tokens[-1] else [])
         values = [
             KeyChange(
                 op="put",
@@ -262,9 +274,8 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
         ]
         respond(KeyChanges(values, [done._replace(point=request.read_at), *rest], 0))
 
-    scan = ScanRequest("", "quorum", *tokens, read.limit, keys_only=read.keys_only)
-    if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):
-        scan.keys = read.keys
+    scan = ScanRequest("", "quorum", tokens[0], tokens[-1], read.limit, keys_only=read.keys_only)
+    scan.keys = None if read.keys == ALL_KEYS else read.keys
     request = Request.for_query(scan, replica.log.group.epoch, deadline_ns, on_page)
     request.is_for_watch = True
     replica.submit(request)

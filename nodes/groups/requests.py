@@ -98,7 +98,7 @@ from nodes.payload import PayloadLimits
 from nodes.replica import Replicas
 from nodes.replication.log import ReplicatedLog
 from nodes.samples import UNSERVED, Samples
-from nodes.shares import BYTES_PER_COST, ROOMS
+from nodes.shares import BYTES_PER_COST, EXAMINED_PER_COST, ROOMS
 
 AnyReply: TypeAlias = VerbReply | GroupReply | ColumnarReply
 
@@ -427,6 +427,9 @@ class Requests:
             self.large_writes.on_reply(request)
         if self.rates.buckets:
             self.rates.settle(request, result)
+        if isinstance(request.query, r.ScanRequest) and (cost := request.query.examined // EXAMINED_PER_COST):
+            self.operations += cost
+            self._node.shares.charge(request.keyspace, cost)
         values = result.values or () if isinstance(result, BatchReply) else ()
         size = page_size(result)[1] if isinstance(result, dict) else value_bytes
         if size <= BULK_BYTES:

@@ -15,18 +15,22 @@ from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.operations import KIND_NAMES
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from bus_kv.protocol.watch import BEGINNING, Point, Read, Subrange, divided, joined, log_position, point_at
+from bus_kv.protocol.watch import BEGINNING, Point, Read, Subrange, aligned, divided, joined, log_position, point_at
 from nodes.kv.ownership import outside
 from nodes.kv.purges import without_purged
-from nodes.kv.recent import Keys
+from nodes.kv.recent import Keys, matching
 from nodes.kv.store import Store
 
 Respond = Callable[[KeyChanges | BusKVError], None]
 
 SECTION_SEQS = 250_000
 """Positions of the log that one read of the disk examines."""
+SECTION_WORDS = 4
+"""To compare a row with shapes of this many words costs about as much as to read it."""
 MEMORY_WRITES_MAX = 50_000
 """Writes that one read of the memory examines. Sorting them blocks the event loop for about 15 ms."""
+SEARCH_WRITES = 4
+"""To search a chunk for a further pattern costs as much as this many writes."""
 DISK_READS_MAX = 8
 """Reads of a group that wait for the disk, and requests that share one. Scans queue behind them."""
 CHANGE_BYTES = 100
@@ -104,12 +108,13 @@ class Changes:
         if after >= (flushed.epoch, flushed.last):
             store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
             return
+        words = sum([shape.words for shape in read.keys.shapes])
         query = ChangesRead(
             group=store.group,
             ranges=tokens_of(read),
             keys=read.keys,
             after=after,
-            last=_section_end(flushed, after),
+            last=_section_end(flushed, after, SECTION_SEQS // (1 + words // SECTION_WORDS)),
             limit=read.limit,
             bytes_max=store.sizes.page,
             values=not read.keys_only,
@@ -121,8 +126,8 @@ class Changes:
 
 def tokens_of(read: Read) -> Ranges:
     """Return the watched tokens of a read. Its outer subranges extend to the ends of the keyspace."""
-    low, high = read.watched
-    return Ranges.of([(max(start, low), min(end, high)) for start, end, _ in read.segments])
+    watched = read.watched
+    return Ranges.of([pair for start, end, _ in read.segments for pair in watched.clipped(start, end).pairs])
 
 
 def points_of(subranges: Iterable[Subrange]) -> list[Point]:
@@ -134,10 +139,13 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Chang
     mark, keys = store.flusher.end, Keys.of(read.segments[0].start[:PREFIX_BYTES], read.keys)
     chunks, reached, writes = store.recent.chunks_after(after), (mark.epoch, mark.last), 0
     for at, chunk in enumerate(chunks):
-        writes += len(chunk.tokens)
+        writes += len(chunk.tokens) + SEARCH_WRITES * (len(keys.searches) - 1)
         if writes >= MEMORY_WRITES_MAX:
             chunks, reached = chunks[: at + 1], chunk.last
             break
+    if read.keys.has_stars:
+        found, stopped = matching(chunks, keys, after)
+        return (chunk.row(number, read.details) for chunk, number in found), stopped or reached
     rows = (chunk.row(number, read.details) for chunk in chunks for number in chunk.find(keys, after))
     return rows, reached
 
@@ -197,13 +205,14 @@ def _reply(
 
 def _by_origin(read: Read, subranges: Iterable[Subrange], mark: Watermark) -> list[tuple[Subrange, Origin]]:
     """Split the subranges so that the watched tokens of each piece have one origin."""
-    low, high = read.watched
+    watched, bounds = read.watched, [origin.start for origin in mark.origins]
     origins = iter(mark.origins)
     origin, pieces = next(origins), []
-    for piece in divided(subranges, [o.start for o in mark.origins if low < o.start < high]):
-        while origin.end <= max(piece.start, low):
-            origin = next(origins)
-        pieces.append((piece, origin))
+    for subrange in subranges:
+        for piece in aligned(divided([subrange], bounds), watched):
+            while origin.end <= watched.clipped(piece.start, piece.end)[0]:
+                origin = next(origins)
+            pieces.append((piece, origin))
     return pieces
 
 
@@ -230,21 +239,21 @@ def _epoch_ends(mark: Watermark) -> dict[int, int]:
     return {past.epoch: past.end for past in mark.inherited} | own
 
 
-def _section_end(flushed: Watermark, after: Version) -> Version:
+def _section_end(flushed: Watermark, after: Version, seqs: int) -> Version:
     """Return the position at which a read of the oplog ends. It lies in the first epoch that has later entries."""
     firsts = {past.epoch: past.first for past in flushed.inherited} | dict(flushed.lineage)
     epoch, end = min([(e, end) for e, end in _epoch_ends(flushed).items() if (e, end - 1) > after])
     first = after[SEQ] if epoch == after[EPOCH] else firsts[epoch]
-    return epoch, min(first + SECTION_SEQS, end - 1)
+    return epoch, min(first + seqs, end - 1)
 
 
 def _missing(read: Read, subranges: list[Subrange], mark: Watermark, forgotten: list[Forgotten]) -> KeyChanges | None:
     """Return `lost_changes` if retention has deleted changes after a subrange's point."""
-    low, high = read.watched
+    watched = read.watched
     kept, times_ms = [], []
     for (start, end, point), origin in _by_origin(read, subranges, mark) if forgotten else ():
         for row in forgotten:
-            overlaps = max(start, low) < row.high and row.low < min(end, high)
+            overlaps = watched.overlaps(max(start, row.low), min(end, row.high))
             if overlaps and row.created == origin.created and point and log_position(point) < row.version:
                 point = (*min(row.version, (mark.epoch, mark.last)), mark.ranges_version)
                 times_ms.append(row.time_ms)

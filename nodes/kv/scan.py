@@ -6,15 +6,14 @@ are looked up, and the page is read again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from functools import lru_cache, partial
-from itertools import takewhile
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 
 from bus_kv.core.disk import ROW_VALUE, Export, ExportChunk, Failed, HistoryOf, Unread, VersionRow
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.protocol.batch import ITEM_BYTES
-from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, key_in
+from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, key_in, keyspace_in
 from bus_kv.protocol.replies import CountPage, ExportPage, HistoryItem, HistoryPage, ScanItem, ScanPage
 from bus_kv.protocol.requests import ExportRequest, HistoryRequest, ScanRequest
 from nodes.kv.index import Head, Leaf
@@ -24,6 +23,8 @@ OnPage = Callable[[ScanPage | CountPage | BusKVError], None]
 
 EXAMINED_MAX = 30_000
 """Keys and leaves that one page examines. This blocks the event loop for about 20 ms."""
+SEARCHED_BYTES = 512
+"""To search this many bytes of a leaf for a substring counts as one examined key."""
 EXPORTS_MAX = 6
 """Exports of a group that wait for the disk. History, watches and the index queue behind them."""
 VERSION_BYTES = 200
@@ -41,19 +42,19 @@ class PageReader:
         A page that has examined many keys in vain may be short or empty. There is no reply if the deadline passes
         during a wait.
         """
-        store, end = self._store, request.end or ALL_TOKENS[1]
+        store, tokens = self._store, request.tokens()
         if len(store.indexer.waiting) + len(store.loader.misses) > store.knobs.calls_max:
             respond(Overloaded(f"group {store.group} has too many reads in flight"))
             return
         store.operations += 1
-        store.key_sample.add([request.start])
-        serve = partial(self._serve, request, end, respond, deadline_ns, store.table.range_changes)
-        store.indexer.when_indexed(Ranges.of([(request.start, end)]), deadline_ns, serve)
+        store.key_sample.add([*tokens[:1]] or [request.start])
+        serve = partial(self._serve, request, tokens, respond, deadline_ns, store.table.range_changes)
+        store.indexer.when_indexed(tokens, deadline_ns, serve)
 
     def _serve(
         self,
         request: ScanRequest,
-        end: bytes,
+        tokens: Ranges,
         respond: OnPage,
         deadline_ns: int,
         range_changes: int,
@@ -65,25 +66,30 @@ class PageReader:
             respond(store.unavailable(failure or "a shard was moved or deleted"))
             return
         if request.count_only:
-            respond(self._count(request, end))
+            respond(self._count(request, tokens))
             return
         unread: dict[bytes, int] = {}
-        page = self._page(request, end, unread)
+        page = self._page(request, tokens, unread)
         if not unread:
             respond(page)
             return
         store.cache_misses += len(unread)
         # The second time, cached values are loaded too, so that no eviction can make the page wait again.
         lengths = {item["key"]: len(item["value"]) for item in page["items"] if is_resumed} | unread
-        resume = partial(self._serve, request, end, respond, deadline_ns, range_changes, is_resumed=True)
+        resume = partial(self._serve, request, tokens, respond, deadline_ns, range_changes, is_resumed=True)
         store.loader.load_records([], lengths, resume, lambda: self._clock() < deadline_ns)
 
-    def _page(self, request: ScanRequest, end: bytes, unread: dict[bytes, int]) -> ScanPage:
+    def _leaves(self, tokens: Ranges, reverse: bool) -> Iterator[tuple[bytes, bytes, Leaf]]:
+        index = self._store.table.index()
+        for start, end in reversed(tokens.pairs) if reverse else tokens.pairs:
+            yield from index.leaves(start, end, reverse)
+
+    def _page(self, request: ScanRequest, tokens: Ranges, unread: dict[bytes, int]) -> ScanPage:
         """A value that memory lacks stays empty, and `unread` gets its length."""
         store, table, reverse, keys_only = self._store, self._store.table, request.reverse, request.keys_only
         items: list[ScanItem] = []
         room, examined = store.sizes.page, 0
-        for low, high, leaf in table.index().leaves(request.start, end, reverse):
+        for low, high, leaf in self._leaves(tokens, reverse):
             if examined > EXAMINED_MAX:
                 return {"items": items, "next": high if reverse else low}
             wanted, cost = _wanted(request, leaf)
@@ -109,13 +115,13 @@ class PageReader:
                 items.append(item)
         return {"items": items, "next": None}
 
-    def _count(self, request: ScanRequest, end: bytes) -> CountPage:
+    def _count(self, request: ScanRequest, tokens: Ranges) -> CountPage:
         store, count, examined = self._store, 0, 0
-        expired_until_ms = store.expired_until_ms
-        for low, high, leaf in store.table.index().leaves(request.start, end, request.reverse):
+        expired_until_ms, needs_filter = store.expired_until_ms, _needs_filter(request)
+        for low, high, leaf in self._leaves(tokens, request.reverse):
             if examined > EXAMINED_MAX:
                 return {"count": count, "next": high if request.reverse else low}
-            if request.keys is None and leaf.expires_at > expired_until_ms:
+            if not needs_filter and leaf.expires_at > expired_until_ms:
                 count, examined = count + leaf.count, examined + 1
             else:
                 wanted, cost = _wanted(request, leaf)
@@ -169,21 +175,23 @@ class PageReader:
         store.flusher.barrier(lambda: store.query_disk(query, on_rows))
 
 
+def _needs_filter(request: ScanRequest) -> bool:
+    """Return whether the tokens of a request include keys that it does not cover."""
+    return request.keys is not None and (request.keys.has_stars or keyspace_in(request.start)[1] == "hash")
+
+
 def _wanted(request: ScanRequest, leaf: Leaf) -> tuple[Iterable[tuple[bytes, Head]], int]:
     """Return the keys of a leaf that a request covers, and the cost of finding them, in examined keys."""
-    if request.keys is None:
+    keys = request.keys
+    if keys is None or not _needs_filter(request):
         return leaf.items(), leaf.count + 1
-    (start, end), at = request.keys, PREFIX_BYTES + HASH_BYTES
-    if _common_prefix(start, end) not in leaf.packed_keys:
-        return (), 4
-    return [(t, head) for t, head in leaf.items() if t[at:] >= start and (end is None or t[at:] < end)], leaf.count + 1
-
-
-@lru_cache(maxsize=1)
-def _common_prefix(start: bytes, end: bytes | None) -> bytes:
-    """Return the bytes with which all keys of [start, end) begin."""
-    last = end[:-1] + bytes([end[-1] - 1]) if end and end[-1] else end or b""  # no key is above its extensions
-    return bytes([low for low, _ in takewhile(lambda pair: pair[0] == pair[1], zip(start, last, strict=False))])
+    wanted, cost = [], len(keys.spans) * (1 + len(leaf.packed_keys) // SEARCHED_BYTES)
+    if keys.may_be_in(leaf.packed_keys):
+        at, has = PREFIX_BYTES + HASH_BYTES * (keyspace_in(request.start)[1] == "hash"), keys.has
+        wanted = [(token, head) for token, head in leaf.items() if has(token[at:])]
+        cost += leaf.count * (1 + len(keys.shapes))
+    request.examined += cost
+    return wanted, cost
 
 
 def _history_page(request: HistoryRequest, page_bytes: int, rows: list[VersionRow]) -> HistoryPage:

@@ -40,6 +40,7 @@ type call struct {
 	Minimum, Maximum                                                *int64
 	If_exists, Previous                                             bool
 	Revision                                                        json.RawMessage
+	Match                                                           []string
 	Calls, Ops, Reads                                               []call
 }
 
@@ -207,14 +208,14 @@ func execute(c call) (result fields, err error) {
 		running.Wait()
 		return fields{"results": results}, nil
 	case "keys":
-		keys, err := kv.Keys(ctx, buskv.Prefix(string(c.Prefix)))
+		keys, err := kv.Keys(ctx, c.filter())
 		entries := []fields{}
 		for _, key := range keys {
 			entries = append(entries, fields{"key": hex.EncodeToString([]byte(key))})
 		}
 		return fields{"entries": entries}, err
 	case "scan":
-		opts := []buskv.Option{buskv.Prefix(string(c.Prefix)), buskv.Start(string(c.Start))}
+		opts := []buskv.Option{c.filter(), buskv.Start(string(c.Start))}
 		if c.End != "" {
 			opts = append(opts, buskv.End(string(c.End)))
 		}
@@ -249,7 +250,11 @@ func execute(c call) (result fields, err error) {
 		if c.Cursor != "" {
 			opts = append(opts, buskv.ResumeFrom(c.Cursor))
 		}
-		watcher, err = kv.Watch(context.Background(), cmp.Or(key, string(c.Prefix)+">"), opts...)
+		if c.Match != nil {
+			watcher, err = kv.WatchFiltered(context.Background(), c.Match, opts...)
+		} else {
+			watcher, err = kv.Watch(context.Background(), cmp.Or(key, string(c.Prefix)+">"), opts...)
+		}
 	case "values":
 		var entries []*buskv.Entry
 		for entry := <-watcher.Updates(); entry != nil; entry = <-watcher.Updates() {
@@ -265,6 +270,13 @@ func execute(c call) (result fields, err error) {
 		err = watcher.Err()
 	}
 	return fields{"revision": shownRevision(revision)}, err
+}
+
+func (c call) filter() buskv.Option {
+	if c.Match != nil {
+		return buskv.Match(c.Match...)
+	}
+	return buskv.Prefix(string(c.Prefix))
 }
 
 func load(value []byte, callers int64, end time.Time) fields {

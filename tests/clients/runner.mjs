@@ -62,7 +62,7 @@ async function execute(c) {
   const { key, value, ttl, previousSeq } = opOf(c);
   const signal = c.cancel_after_ms && AbortSignal.timeout(c.cancel_after_ms);
   const opts = { ttl, previousSeq, signal };
-  const filter = c.key ? key.toString() : `${bytes(c.prefix) ?? ""}>`;
+  const filter = c.match ?? (c.key ? key.toString() : `${bytes(c.prefix) ?? ""}>`);
   switch (c.call) {
     case "connect":
       await nc?.close();
@@ -147,7 +147,9 @@ async function execute(c) {
       return { entries: (await all(await kv.keys(filter))).map((key) => ({ key: hex(key) })) };
     case "scan": {
       const [prefix, start, end] = [c.prefix, c.start, c.end].map(bytes);
-      const entries = await all(kv.scan({ prefix, start, end, reverse: c.reverse }));
+      const entries = await all(
+        kv.scan({ prefix, start, end, match: c.match, reverse: c.reverse }),
+      );
       return { entries: entries.map(shown) };
     }
     case "batch":

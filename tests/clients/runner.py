@@ -28,7 +28,7 @@ OPTIONS = ("minimum", "maximum", "if_exists", "previous")
 def arguments(call: Fields) -> Fields:
     """Return the arguments of a call under the names of the Python client."""
     fields: Fields = {name: bytes.fromhex(call[name]) for name in BYTE_FIELDS if name in call}
-    fields |= {name: call[name] for name in ("ttl_ms", "by", "reverse", *OPTIONS) if name in call}
+    fields |= {name: call[name] for name in ("ttl_ms", "by", "reverse", "match", *OPTIONS) if name in call}
     if "revision" in call:
         fields["if_version"] = call["revision"] and tuple(call["revision"])
     return fields

@@ -10,12 +10,14 @@ import pytest
 
 from bus_kv.client.watch import WAIT_MS
 from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.keys import PatternShape
 from bus_kv.protocol.watch import Cursor, log_position
 from nodes.groups.changes import BUSY_NS, Feeds
 from nodes.kv.recent import Chunk
 from tests.simulation.simulator.shape import Layout
 from tests.simulation.simulator.world import MILLISECOND_NS
 from tests.simulation.stage import Stage
+from tests.support.patterns import count_calls
 
 ONE_GROUP = (Layout("default", [], ["g1"]),)
 IDLE = 200
@@ -37,7 +39,7 @@ class Watched(Stage):
         others = [node.name for node in self.cluster.nodes if node.name != group.primary]
         self.gateway = next(name for name in others if bool(group.member(name)) == is_member)
 
-    def watch(self, *keys: dict[str, str]) -> None:
+    def watch(self, *keys: dict[str, Any]) -> None:
         """Begin watches, and return when they wait."""
         for own in keys:
             self.polls[self.send("changes", own, only=self.gateway)] = own
@@ -69,17 +71,6 @@ class Watched(Stage):
         self.send("put", {"key": key, "value": ""})
         self.until(lambda: any(reply["changes"] for _, reply in self.replies[known:]), "the change")
         return next(ns - began_ns for ns, reply in self.replies[known:] if reply["changes"]) / MILLISECOND_NS
-
-
-def count_calls(patch: pytest.MonkeyPatch, owner: type, method: str) -> list[None]:
-    calls, honest = list[None](), getattr(owner, method)
-
-    def counted(*arguments: Any) -> Any:
-        calls.append(None)
-        return honest(*arguments)
-
-    patch.setattr(owner, method, counted)
-    return calls
 
 
 @GATEWAYS
@@ -125,6 +116,29 @@ def test_a_write_is_not_compared_with_each_idle_watch(monkeypatch: pytest.Monkey
         b"idle/11",
     ]
     assert len(searches) < 10
+
+
+@GATEWAYS
+def test_writes_that_match_no_pattern_wake_no_watch_and_move_its_cursor(
+    is_member: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = Watched(is_member, auto_balance=False)
+    stage.watch(*[{"match": ["a.>", f"orders.*.user{i}", "z.>"]} for i in range(50)])
+    reads, steps = count_calls(monkeypatch, Feeds, "read"), count_calls(monkeypatch, PatternShape, "pattern_for")
+    keys = [f"{prefix}.{i}.user1.draft" for prefix in ("m", "orders") for i in range(100)]
+    *_, last = stage.request("batch", ops=[{"op": "put", "key": key, "value": ""} for key in keys])["results"]
+    stage.rest(600)
+    assert (len(reads), len(steps)) == (0, once := 100 if is_member else 200), "one step per write at each member"
+    stage.until(lambda: len(stage.replies) == 50, "the end of the polls")
+    points = {Cursor.decode(reply["cursor"]).subranges[0].point for _, reply in stage.replies}
+    assert [log_position(point) for point in points if point] == [(*last["version"],)]
+
+    stage.rest(600)
+    reads.clear()
+    stage.delay_ms("orders.7.user1")
+    stage.rest(600)
+    assert len(reads) == 2, "the watch that was woken, and its next poll"
+    assert len(steps) < once + 10
 
 
 def test_watches_that_began_together_renew_apart() -> None:

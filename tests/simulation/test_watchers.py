@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.errors import ShardUnavailable
+from bus_kv.protocol.keys import KeySet
 from bus_kv.protocol.messages.watch import KeyChanges
 from bus_kv.protocol.watch import FROM_BEGINNING, Cursor
 from nodes.groups import changes as feeds
@@ -83,7 +84,7 @@ def test_watchers_notice_what_a_forced_recovery_has_lost() -> None:
 def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
     """The changes after a page begin before the position at which it was read."""
 
-    def read_values(replica: Any, read: Any, tokens: Any, deadline_ns: int, respond: Any) -> None:
+    def read_values(replica: Any, read: Any, deadline_ns: int, respond: Any) -> None:
         def early(page: Any) -> None:
             if isinstance(page, KeyChanges):
                 done = page.segments[0]
@@ -91,7 +92,7 @@ def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
                 page.segments[0] = done._replace(point=(done.point[0], done.point[1] - 1, done.point[2]))
             respond(page)
 
-        honest(replica, read, tokens, deadline_ns, early)
+        honest(replica, read, deadline_ns, early)
 
     honest = feeds._read_values
     patch.setattr(feeds, "_read_values", read_values)
@@ -139,7 +140,7 @@ def waiter_overlooks_a_change(patch: pytest.MonkeyPatch) -> None:
     """A member reports positions as quiet that have a change."""
 
     def wait(self: feeds.Feeds, wait: Any, reply: Any) -> None:
-        honest(self, replace(wait, keys=(b"none", b"none")), reply)
+        honest(self, replace(wait, keys=KeySet.of(b"none", b"none")), reply)
 
     honest = feeds.Feeds.wait
     patch.setattr(feeds.Feeds, "wait", wait)

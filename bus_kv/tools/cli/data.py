@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,7 +16,7 @@ import typer
 
 from bus_kv.client.arguments import as_bound
 from bus_kv.client.client import Client
-from bus_kv.client.queries import BATCH, OPERATION, SCAN, Paged, TypedVerb, pages
+from bus_kv.client.queries import BATCH, OPERATION, SCAN, Paged, TypedVerb, count_pages, pages
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
 from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import decode_body
@@ -67,6 +68,10 @@ def _if_version(text: str) -> Body:
 Key = Annotated[str, typer.Argument(help="1 byte to 4 KiB", show_default=False)]
 Ttl = Annotated[Any, duration("TTL: 500ms, 60s, 5m, 2h, 7d")]
 TtlMs = Annotated[int | None, typer.Option(min=1, help="TTL in milliseconds")]
+Match = Annotated[
+    list[str] | None,
+    typer.Option(metavar="PATTERN", help="only keys that match; * is one token and > the rest, as in NATS; repeatable"),
+]
 Keyspace = Annotated[str, typer.Option(help="keyspace name")]
 Consistency = Annotated[Level | None, typer.Option(help="consistency level (default: the keyspace's setting)")]
 IfVersion = Annotated[
@@ -262,23 +267,30 @@ async def scan(
     start: Annotated[str | None, typer.Option(help="start of the range, inclusive")] = None,
     end: Annotated[str | None, typer.Option(help="end of the range, exclusive")] = None,
     prefix: Annotated[str | None, typer.Option(help="only keys with this prefix")] = None,
+    match: Match = None,
     limit: Annotated[int, typer.Option(min=1, help="maximum items")] = SCAN_LIMIT_DEFAULT,
     reverse: Annotated[bool, typer.Option("--reverse", help="in descending order")] = False,
     keys_only: Annotated[bool, typer.Option("--keys-only", help="omit the values")] = False,
+    count: Annotated[bool, typer.Option("--count", help="print only the number of keys, without a limit")] = False,
     cursor: Annotated[str | None, typer.Option(help="resume an earlier scan with the same options")] = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
 ) -> None:
-    """List keys in order: all keys, a range, or the keys with a prefix.
+    """List keys in order: all keys, a range, the keys with a prefix, or those that match patterns.
 
     A hash keyspace returns its keys in hash order. `bus-kv load` reads the output of --json.
 
     - `bus-kv scan --prefix user/ --limit 20`
+    - `bus-kv scan --match 'orders.*.paid' --match 'eu.>'`
     - `bus-kv scan --start a --end m --reverse --keys-only`
     """
     fields = given(keyspace=keyspace, reverse=reverse, keys_only=keys_only, consistency=consistency, cursor=cursor)
     low, high, common = (None if text is None else os.fsencode(text) for text in (start, end, prefix))
-    fields |= given(start=low, end=high, prefix=common)
+    fields |= given(start=low, end=high, prefix=common, match=patterns_of(call, match, prefix))
+    if count:
+        total = await call.with_client(lambda db: count_pages(db.call, fields))
+        call.out.result({"count": total}, str(total))
+        return
     found = await call.with_client(lambda db: up_to(limit, db, SCAN, fields))
     items, cursor = [item for page in found for item in page["items"]], found[-1]["cursor"]
     call.out.document({"items": items, "cursor": cursor})
@@ -287,6 +299,13 @@ async def scan(
     call.out.table([*columns, "version"], rows)
     if cursor is not None:
         call.out.note(f"more results: increase --limit, or add --cursor {cursor}")
+
+
+def patterns_of(call: Call, match: list[str] | None, prefix: str | None) -> list[bytes] | None:
+    """Return the patterns of --match. Warn of a prefix that looks like one, because it would find nothing."""
+    if prefix and {"*", ">"} & {*prefix.split(".")}:
+        call.out.warning(f"a prefix has no wildcards; did you mean --match {shlex.quote(prefix)}?")
+    return [*map(os.fsencode, match)] if match else None
 
 
 async def up_to(limit: int, db: Client, verb: TypedVerb[Paged], fields: dict[str, object]) -> list[Paged]:

@@ -16,7 +16,7 @@ from bus_kv.errors import BusKVError, CursorTooOld, Forbidden, KeyspaceUnknown, 
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
-from bus_kv.tools.cli.data import Keyspace
+from bus_kv.tools.cli.data import Keyspace, Match, patterns_of
 from bus_kv.tools.cli.output import show, version_text
 from bus_kv.tools.cli.publisher import Publication, Publisher
 
@@ -29,28 +29,32 @@ async def watch(
     call: Call,
     prefix: Annotated[str, typer.Argument(help="default: all keys", show_default=False)] = "",
     key: Annotated[str | None, typer.Option(help="watch only this key")] = None,
+    match: Match = None,
     values: Values = False,
     since: Annotated[str | None, typer.Option(metavar="CURSOR", help="continue there, or at 'beginning'")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="end after this many changes")] = None,
     keys_only: Annotated[bool, typer.Option("--keys-only", help="omit the values")] = False,
     keyspace: Keyspace = "default",
 ) -> None:
-    """Print every change of the keys with a prefix, until Ctrl-C.
+    """Print every change of the keys with a prefix, or of those that match patterns, until Ctrl-C.
 
     The changes of a key appear in order, each once, also across failovers and moves. At the end the command prints
     the cursor that continues the watch. With --json, each change is one line with its own cursor.
 
     - `bus-kv watch orders.`
+    - `bus-kv watch --match 'orders.*.paid' --match 'eu.>'`
     - `bus-kv watch --key config --values`
     - `bus-kv watch orders. --since beginning --json`
     """
-    if key is not None and prefix:
-        raise UsageError("give either a prefix or --key")
+    if (key is not None) + bool(prefix) + bool(match) > 1:
+        raise UsageError("give either a prefix or --key or --match")
+    patterns = patterns_of(call, match, prefix)
 
     async def follow(db: Client) -> None:
         changes = db.watch(
             os.fsencode(prefix) or None,
             key=None if key is None else os.fsencode(key),
+            match=patterns,
             since=None if since == "now" else since,
             values=values,
             keys_only=keys_only,

@@ -8,6 +8,7 @@ from duckdb import DuckDBPyConnection
 
 from bus_kv.core.disk import ChangeRow, ChangesRead, Forgotten, Origin, clipped_origins
 from bus_kv.protocol.codec import EPOCH, SEQ
+from bus_kv.protocol.keys import KeySet, PatternShape
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from nodes.storage.schema import (
     REQUEST_ID,
@@ -40,9 +41,7 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
         return
     oplog = " UNION ALL ".join([f"FROM {rows_of(scope, 'oplog')} WHERE lot BETWEEN {a} AND {z}" for a, z in spans])
     rows = f"FROM ({oplog}) AS oplog {unpurged(db)} WHERE outcome <> {ROLLED_BACK} AND {within(query.ranges)}"
-    if keyspace_in(query.ranges[0])[1] == "hash":
-        (start, end), key = query.keys, USER_KEY["hash"]
-        rows += f" AND {key} >= {blob(start)}" + ("" if end is None else f" AND {key} < {blob(end)}")
+    rows += "".join([f" AND {condition}" for condition in _conditions(query.keys, keyspace_in(query.ranges[0])[1])])
     value, value_sum, is_large = (
         ("value", "value_sum", IS_LARGE["oplog"]) if query.values else ("NULL", "NULL", "false")
     )
@@ -60,6 +59,30 @@ def read_changes(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> It
         for row in found:
             yield (*row[:3], check_value(next(large) if row[-1] else row[3], row[1], row[-2]), *row[4:-2])
         versions, count = versions[count:], 2 * count
+
+
+def _conditions(keys: KeySet, policy: str) -> Iterator[str]:
+    """Yield the conditions for a row's key that the ranges of tokens do not imply."""
+    key = USER_KEY[policy]
+    if policy == "hash":
+        yield f"{key} >= {blob(keys.start)}"
+        if keys.end is not None:
+            yield f"{key} < {blob(keys.end)}"
+    if keys.has_stars or (keys.patterns and policy == "hash"):
+        # The cast escapes the bytes that are not ASCII, but no dot. A regular expression would be slow for many stars.
+        is_match = " OR ".join([_has_shape(shape, keys.patterns) for shape in keys.shapes])
+        yield f"list_transform([string_split({key}::VARCHAR, '.')], lambda words: {is_match})[1]"
+
+
+def _has_shape(shape: PatternShape, patterns: Iterable[bytes]) -> str:
+    """Return the condition that the list `words` matches one of those patterns that have this shape."""
+    count, stars, has_rest = shape
+    literals = [i for i in range(count - has_rest) if i not in stars]
+    own = [pattern.split(b".") for pattern in patterns if PatternShape.of(pattern) == shape]
+    texts = ", ".join([blob(b".".join([words[i] for i in literals])) + "::VARCHAR" for words in own])
+    length = f"(len(words) > {count} OR words[{count}] <> '')" if has_rest else f"len(words) = {count}"
+    at_literals, at_stars = (f"list_select(words, {[i + 1 for i in places]}::BIGINT[])" for places in (literals, stars))
+    return f"({length} AND array_to_string({at_literals}, '.') IN ({texts}) AND NOT list_contains({at_stars}, ''))"
 
 
 def _segment_spans(db: DuckDBPyConnection, scope: Scope, query: ChangesRead) -> list[tuple[int, int]]:

@@ -8,6 +8,7 @@ import random
 import signal
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,10 +16,12 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, ShardUnavailable
+from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.watch import SUBRANGES_MAX, Cursor, Subrange
-from tests.support.cluster import PATIENT, Cluster, assert_failure, cluster_on, unique, until
+from tests.support.cluster import PATIENT, Cluster, assert_failure, cluster_on, flush, unique, until
 from tests.support.command import DEADLINE_S, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
     from bus_kv import Change, Client, Watch
 
+SPLITS: dict[str, dict[str, Any]] = {"range": {"split_at": ["m"]}, "hash": {"shards": 2}}
 in_module = pytest.mark.asyncio(loop_scope="module")
 
 
@@ -285,6 +289,87 @@ async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Cl
     inbox = f"node.{await shared.primary()}.inbox"
     for message in messages:
         assert (await shared.bus.ask(inbox, codec="cbor", **message)).fields["type"] == "refused"
+
+
+# ---- patterns ----
+
+
+@in_module
+@pytest.mark.parametrize("policy", ["range", slow("hash")])
+async def test_scans_counts_and_watches_match_what_the_nats_server_matches(
+    shared: Cluster, kv: Client, policy: str, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("nats.aio.client._validate_subject", lambda *_, **__: None)  # it is stricter than the server
+    space, nats, words = unique("match"), shared.bus.client, ["a", "a*", "é>", "z"]
+    created = await kv.create_keyspace(space, policy=policy, group="g1", **SPLITS[policy])
+    await kv.move_shard(created.shards[1], group="g2")
+    keys = [".".join(own) for count in (1, 2, 3) for own in product(words, repeat=count)]
+    cases = [[">"], ["*"], ["a.>"], ["*.a*"], ["*.*.z"], ["a.*.>"], ["a*.é>"], ["a.a", "z"], ["a.>", "*.z", "z.*.a"]]
+    cases.append([f"*.{word}.*" for word in words[1:]] + ["a", "none.>"])
+    subscriptions = [[await nats.subscribe(f"{space}.{pattern}") for pattern in match] for match in cases]
+    watches = [await kv.watch(match=match, keyspace=space) for match in cases]
+    for key in keys:
+        await nats.publish(f"{space}.{key}", key.encode())
+    await kv.put_many(dict.fromkeys(keys, "v"), keyspace=space)
+    await flush(nats)
+
+    for match, own, watch in zip(cases, subscriptions, watches, strict=True):
+        delivered = {(await one.next_msg()).data for one in own for _ in range(one.pending_msgs)}
+        expected = sorted(delivered, key=partial(position_of, policy))
+        scan = partial(kv.scan, match=match, keyspace=space)
+        assert expected, match
+        assert [entry.key async for entry in scan(page_size=7)] == expected
+        assert [entry.key async for entry in scan(reverse=True, keys_only=True, limit=9)] == expected[::-1][:9]
+        assert [entry.key async for entry in scan(prefix="a")] == [key for key in expected if key.startswith(b"a")]
+        assert await kv.count(match=match, keyspace=space) == len(expected)
+        values = kv.watch(match=match, values=True, keyspace=space)
+        values.page_size = 20
+        for each in (watch, values, kv.watch(match=match, since="beginning", keyspace=space)):
+            assert sorted(change.key for change in await take(each, len(expected))) == sorted(expected), match
+            assert await each.fetch(0) == []
+
+
+@in_module
+async def test_a_watch_and_a_mirror_of_patterns_outlast_changes_of_the_shards(kv: Client):
+    """The deletion of a shard between the patterns is no gap."""
+    space, match = unique("gap"), ["a.*.on", "z.>"]
+    created = await kv.create_keyspace(space, split_at=["h", "p"], group="g1")
+    handle = kv.keyspace(space, type=int)
+    await handle.put_many({"a.1.on": 1, "a.1.off": 2, "a.2.on": 3, "m.1.on": 4, "z.1": 5})
+    first, *_ = await take(kv.watch(match=match, values=True, keyspace=space), 3)
+    paused = await kv.watch(match=match, keyspace=space)
+    async with handle.mirror(match=iter(match)) as mirror:
+        await kv.move_shard(created.shards[2], group="g2")
+        await kv.delete_shard(created.shards[1], force=True)
+        await kv.create_shard(created.shards[1], start="h", end="p", keyspace=space, group="g1")
+        await kv.admin("split", {"shard": created.shards[0], "at": "a.2"})
+        await handle.put_many({"a.3.on": 6, "a.3.off": 7, "m.2.on": 8, "z.2": 9})
+        await mirror.sync(DEADLINE_S)
+        assert dict(mirror) == {"a.1.on": 1, "a.2.on": 3, "a.3.on": 6, "z.1": 5, "z.2": 9}
+    assert sorted(change.key for change in await take(paused, 2)) == [b"a.3.on", b"z.2"]
+    rest = await take(kv.watch(match=match[::-1], since=first.cursor, keyspace=space), 4)
+    assert sorted(change.key for change in rest) == [b"a.2.on", b"a.3.on", b"z.1", b"z.2"]
+    with pytest.raises(MalformedRequest, match="same keyspace and prefix, key or patterns"):
+        await kv.watch(match=match[0], since=first.cursor, keyspace=space)
+
+
+@in_module
+async def test_commands_plain_requests_and_the_blocking_client_take_patterns(shared: Cluster, kv: Client):
+    def work() -> None:
+        with bus_kv.DistributedKVDB() as db:
+            db.initialize(servers=shared.url, root=shared.root, knobs=PATIENT)
+            assert db.count(match="wild.*.paid") == len([*db.scan(match="wild.*.paid")]) == 2
+            assert next(db.watch(match="wild.*.open", values=True)).key == b"wild.1.open"
+            with db.keyspace("default").mirror(match="wild.1.*") as mirror:
+                assert sorted(mirror) == ["wild.1.open", "wild.1.paid"]
+
+    await kv.put_many([(key, "v") for key in (b"wild.1.open", b"wild.1.paid", b"wild.\xff.paid")])
+    await asyncio.to_thread(work)
+    assert (await shared.bus.ok("scan", match=[{"b64": "d2lsZC7/Lj4="}], count_only=True))["count"] == 1
+    assert (await shared.command("scan", "--match", "wild.*.paid", "--match", "wild.1.>", "--count")).text == "3\n"
+    ran = await shared.command("watch", "--match", "wild.*.paid", "--values", "--limit", "1")
+    assert (ran.code, ran.text.split()[1:]) == (0, ["put", "wild.1.paid", "v"])
+    assert "did you mean --match 'wild.>'" in (await shared.command("scan", "--prefix", "wild.>")).err
 
 
 # ---- with faults ----

@@ -16,6 +16,7 @@ from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import INCR, TOUCH
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json, shaped, unshaped
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, LogEntry, LogRecord, decode_entry
+from bus_kv.protocol.keys import KeySet
 from bus_kv.protocol.logged import LoggedBatch, logged_in, write_record
 from bus_kv.protocol.messages import heartbeat, inbox
 from bus_kv.protocol.messages.base import NodeRequest, checked_group, replies_to
@@ -322,6 +323,7 @@ _ON_THE_WIRE = {
     Shard: dict[str, Any],
     RangesChange: list[Any],  # a sample has its bytes
     Ranges: list[bytes],
+    KeySet: tuple[bytes, bytes | None],  # patterns follow only in format 3, and an older node refuses them
     Handoff: tuple[int, str, str, list[bytes], int],
 }
 """How the golden files describe the values that have a class of their own inside a message."""

@@ -305,14 +305,10 @@ class Group:
         return sorted(rows, reverse=True)[: query.limit]
 
     def _changes(self, query: ChangesRead) -> OplogPage:
-        start, end = query.keys
         rows: list[ChangeRow] = [
             (epoch, seq, token, value, kind, outcome, time_ms, ends_ms, None, None)
             for epoch, seq, kind, token, value, *_, time_ms, outcome, ends_ms in self.oplog
-            if query.after < (epoch, seq) <= query.last
-            and query.ranges.has(token)
-            and start <= key_in(token)
-            and (end is None or key_in(token) < end)
+            if query.after < (epoch, seq) <= query.last and query.ranges.has(token) and query.keys.has(key_in(token))
         ]
         return OplogPage([], sorted(rows)[: query.limit])
 

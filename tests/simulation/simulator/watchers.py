@@ -14,6 +14,7 @@ from bus_kv.protocol.watch import FROM_BEGINNING, Cursor
 from tests.simulation.simulator.logs import purged_in
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, Violation
+from tests.support.patterns import is_match
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 NAME = "watch"
 WATCHERS = 4
+MATCHES = [[KEYS[0], KEYS[-1]], [KEYS[1], b"k2.*.a", KEYS[4]], [b"*"], [b"a.>", KEYS[2], b"z.>"]]
+"""Other groups may own the keys between the patterns."""
 
 
 def for_watchers(shape: Shape, world: World) -> Shape:
@@ -60,6 +63,8 @@ class Watchers:
     def __init__(self, cluster: Cluster, count: int) -> None:
         self._world, self._cluster = cluster.world, cluster
         self._random = cluster.world.random("watchers")
+        self._patterns = cluster.world.random("patterns")
+        self._has_patterns = self._patterns.random() < 0.25 and not cluster.shape.knobs.starts_in_oldest_format
         self.all: list[Watcher] = []
         self._is_draining = False
         if count:
@@ -69,7 +74,9 @@ class Watchers:
 
     def _begin(self) -> None:
         random = self._random
-        keys = random.choice([{}, {}, {"prefix": b"k"}, {"key": random.choice(KEYS)}])
+        keys: dict[str, Any] = random.choice([{}, {}, {"prefix": b"k"}, {"key": random.choice(KEYS)}])
+        if self._has_patterns and self._patterns.random() < 0.7:
+            keys = {"match": self._patterns.choice(MATCHES)}
         start = random.choice(["values", "values", "now", FROM_BEGINNING])
         fields = {
             **keys,
@@ -166,6 +173,7 @@ class Watchers:
             key = key_in(op.key)
             is_watched = key == watcher.fields.get("key", key)
             is_watched &= key.startswith(watcher.fields.get("prefix", b""))
+            is_watched &= is_match(watcher.fields.get("match", [b">"]), key)
             if is_watched and op.key == cluster.token_of(key, keyspace):
                 history.setdefault(key, []).append(op)
         for key, ops in history.items():

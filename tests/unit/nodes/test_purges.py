@@ -10,6 +10,7 @@ from bus_kv.core.disk import ChangesRead, KeptVersions, Origin
 from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import INCR, Batch
+from bus_kv.protocol.keys import ALL_KEYS
 from bus_kv.protocol.messages.watch import KeyChanges
 from bus_kv.protocol.operations import VARIANTS
 from bus_kv.protocol.watch import Read, Subrange
@@ -86,7 +87,7 @@ def test_a_slow_read_of_the_oplog_gives_no_value_that_was_purged_meanwhile() -> 
     alone.store._origins = (Origin(WHOLE[0], WHOLE[1], 0, (0, 0), (0, 0)),)
     alone.store.recent.keep((1, 0), 0)
     changes = Changes(alone.store)
-    read = Read("g1", (Subrange(WHOLE[0], WHOLE[1], (0, 0, 0)),), (b"", None), False, 10, False, False)
+    read = Read("g1", (Subrange(WHOLE[0], WHOLE[1], (0, 0, 0)),), ALL_KEYS, False, 10, False, False)
     alone.put(PREFIX + b"k", b"secret")
     alone.flush()
     changes.read(read, replies.append)
@@ -111,7 +112,7 @@ def test_a_follower_that_has_logged_a_purge_gives_no_earlier_value_to_a_watch() 
     follower = trio.nodes["n2"].replica
     start = follower.log.tail.base
     follower.store.recent.keep(start, trio.now_ns)
-    read = Read("g1", (Subrange(WHOLE[0], WHOLE[1], (*start, 0)),), (b"", None), False, 10, False, False)
+    read = Read("g1", (Subrange(WHOLE[0], WHOLE[1], (*start, 0)),), ALL_KEYS, False, 10, False, False)
 
     def told() -> Any:
         follower.run_deferred()

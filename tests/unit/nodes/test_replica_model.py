@@ -19,7 +19,8 @@ from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import TOUCH, Batch, BatchReply, Sizes
-from bus_kv.protocol.ranges import HASH_BYTES, NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
+from bus_kv.protocol.keys import KeySet
+from bus_kv.protocol.ranges import NO_HANDOFF, NO_TOKENS, Ranges, RangesChange, token_range
 from bus_kv.protocol.requests import DeletePrefixRequest, ScanRequest
 from bus_kv.protocol.shard_map import Member
 from nodes.groups.requests import add_prefixes, strip_prefixes
@@ -36,19 +37,15 @@ from tests.support.trio import calling
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.requests import KeyRange
-
-KEYS = st.sampled_from([b"a", b"b", b"c", b"ca", b"cc-hash-k", b"d", b"dd-hash-j", b"\xff"])
-"""Two of these have the form of the hashed positions of the keys k and j."""
-FILTERS = st.sampled_from([None, None, (b"", b"k"), (b"k", None), (b"j", b"k")])
+KEYS = st.sampled_from([b"a", b"b", b"c", b"ca", b"c.k", b"d", b"d.j", b"\xff"])
+MATCHES = {(b"*.k", b"a"): {b"a", b"c.k"}, (b"b", b"d.>"): {b"b", b"d.j"}, (b"*.*",): {b"c.k", b"d.j"}}
+FILTERS = st.sampled_from([None, None, *[KeySet.of(patterns=patterns) for patterns in MATCHES]])
 
 
-def is_inside(token: bytes, request: ScanRequest) -> bool:
+def is_inside(key: bytes, request: ScanRequest) -> bool:
     """Return whether a scan or count includes the key."""
-    ranges = [(token, request.start, request.end)]
-    if request.keys is not None:
-        ranges.append((token[HASH_BYTES:], *request.keys))
-    return all(start <= key and (end is None or key < end) for key, start, end in ranges)
+    is_matched = request.keys is None or key in MATCHES[request.keys.patterns]
+    return is_matched and request.start <= key and (request.end is None or key < request.end)
 
 
 WRITES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), min_size=1, max_size=5)
@@ -424,7 +421,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         keys=FILTERS,
     )
     def scan(
-        self, start: bytes, end: bytes | None, limit: int, reverse: bool, keys_only: bool, keys: KeyRange | None = None
+        self, start: bytes, end: bytes | None, limit: int, reverse: bool, keys_only: bool, keys: KeySet | None = None
     ) -> None:
         request = ScanRequest("default", None, start, end, limit, reverse, keys_only, keys=keys)
 
@@ -469,7 +466,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         assert found == sorted(self.model, reverse=reverse)
 
     @rule(start=st.sampled_from([b"", b"b"]), end=st.sampled_from([None, b"d"]), keys=FILTERS)
-    def count(self, start: bytes, end: bytes | None, keys: KeyRange | None) -> None:
+    def count(self, start: bytes, end: bytes | None, keys: KeySet | None) -> None:
         self.wait_for_the_disk()
         request = ScanRequest("default", None, start, end, count_only=True, keys=keys)
         inside = [k for k in self.model if is_inside(k, request)]

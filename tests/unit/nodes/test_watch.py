@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from dataclasses import replace
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from bus_kv.client.watch import WAIT_MS, Polls, Watch
 from bus_kv.core.disk import ChangesRead, Drop, Origin, Watermark
 from bus_kv.knobs import WAIT_MS_MAX
-from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange, position_of
-from bus_kv.protocol.requests import prefix_end
+from bus_kv.protocol.keys import ALL_KEYS, KeySet, PatternShape, parse_patterns, prefix_end
+from bus_kv.protocol.ranges import NO_TOKENS, Handoff, Ranges, RangesChange, key_in, position_of, prefix_of
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
 from nodes.kv.recent import Keys, KeysIndex
 from tests.support.maps import WHOLE, a_group, a_map, a_node
-from tests.support.slow import for_all
+from tests.support.patterns import DOTTED_KEYS, PATTERN_LISTS, count_calls, is_match
+from tests.support.slow import for_all, slow
 from tests.support.state import State, Writer, puts, tokens, transfer
 
 if TYPE_CHECKING:
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.shard_map import ShardMap
 
-ALL_KEYS = (b"", None)
 MIDDLE = tokens(b"m")[0]
 
 
@@ -113,17 +114,66 @@ SHORT_KEYS = st.lists(st.sampled_from([b"\0", b"a", b"b", b"\xff"]), max_size=3)
 def test_the_index_finds_exactly_the_watches_of_the_written_keys(
     policy: str, watches: list[tuple[bytes, bool]], written: list[bytes]
 ) -> None:
-    prefix, index = tokens(b"")[0], KeysIndex[int]()
+    prefix, index = prefix_of(1, policy), KeysIndex[int]()
     ranges = [(key, prefix_end(key) if is_prefix else key + b"\0") for key, is_prefix in watches]
-    keys = [Keys.of(prefix, own)._replace(policy=policy) for own in ranges]
+    keys = [Keys.of(prefix, KeySet.of(*own)) for own in ranges]
     for i, own in enumerate(keys):
         index.add(own, i)
     for i in range(0, len(keys), 3):
         index.remove(keys[i], i)
     found = index.find([prefix + position_of(policy, key) for key in written])
-    assert sorted(found) == [
-        i for i, own in enumerate(keys) if i % 3 and any(own.start <= prefix + key < own.end for key in written)
-    ]
+    assert sorted(found) == [i for i, own in enumerate(keys) if i % 3 and any(map(own.set.has, written))]
+
+
+@for_all(st.sampled_from(["range", "hash"]), st.lists(PATTERN_LISTS, max_size=5), st.lists(DOTTED_KEYS, max_size=20))
+def test_the_index_finds_the_watches_whose_patterns_match(
+    policy: str, watches: list[list[bytes]], written: list[bytes]
+) -> None:
+    prefix, index = prefix_of(1, policy), KeysIndex[int]()
+    keys = [Keys.of(prefix, KeySet.of(patterns=parse_patterns(own))) for own in watches]
+    for i, own in enumerate(keys):
+        index.add(own, i)
+    for key in [key for key in written if not key.endswith(b".")]:  # "a." has the prefix of "a.>"
+        found = index.find([prefix + position_of(policy, key), prefix_of(2, policy) + position_of(policy, b"a.a")])
+        assert sorted(found) == [i for i, own in enumerate(watches) if is_match(own, key)]
+    for i, own in enumerate(keys):
+        index.remove(own, i)
+    assert vars(index) == vars(KeysIndex[int]())
+
+
+def test_many_shapes_cost_a_write_a_bounded_number_of_steps_and_wake_no_other_keyspace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    hostile, other, index = prefix_of(1, "range"), prefix_of(2, "range"), KeysIndex[int]()
+    for i, words in enumerate(product([b"a", b"*"], repeat=9)):
+        index.add(Keys.of(hostile, KeySet.of(patterns=(b".".join([*words, b"*", b"%d" % i]),))), i)
+    index.add(Keys.of(other, KeySet.of(patterns=(b"a.a.a.a.*.never",))), -1)
+    steps = count_calls(monkeypatch, PatternShape, "pattern_for")
+    found = index.find([prefix + b"a." * 10 + b"%d" % i for prefix in (hostile, other) for i in range(300, 500)])
+    assert {*range(300, 500)} <= {*found} <= {*range(512)}
+    assert len(steps) < 25 * 200
+
+
+@pytest.mark.parametrize("policy", ["range", "hash"])
+@pytest.mark.parametrize("examples", [5, slow(60)])
+def test_the_oplog_matches_patterns_like_the_memory(tmp_path: Path, policy: str, examples: int) -> None:
+    words, prefix = [b"", b"a", b"b", b"a*", b"\xff", b"\0\n", b"\\xFF"], prefix_of(1, policy)
+    keys = [key for count in (1, 2, 3) for own in product(words, repeat=count) if (key := b".".join(own))]
+    state, flush = State(tmp_path), Writer().flush(puts([prefix + position_of(policy, key) for key in keys]))
+    state.ask(flush)
+
+    @settings(max_examples=examples)
+    @given(PATTERN_LISTS)
+    @example([b"*.*", b"a*.>"])
+    @example([b"\xff.*.a", b"*.>"])
+    @example([b"*.\xff", b"b", b"a.>"])
+    def check(patterns: list[bytes]) -> None:
+        wanted = KeySet.of(patterns=parse_patterns(patterns))
+        rows = state.ask(ChangesRead("g1", wanted.tokens(prefix), wanted, (0, 0), (99, 0), 1000, 10**6)).rows
+        assert [key_in(row[2]) for row in rows] == [key for key in keys if is_match(patterns, key)]
+
+    check()
+    state.store.close()
 
 
 KEYS = st.lists(st.sampled_from([b".", b"a", b"%", b"2E", b"*", b">", b" ", b"\xff", b"a" * 499]), min_size=1)

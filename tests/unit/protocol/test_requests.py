@@ -11,16 +11,9 @@ from bus_kv.errors import MalformedRequest, RequestError, ShardUnknown, UnknownV
 from bus_kv.knobs import CLIENT_CHARS_MAX, NUMBER_MAX, Knobs
 from bus_kv.protocol.batch import DELETE, GET, PUT, Sizes
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.keys import prefix_end
 from bus_kv.protocol.ranges import position_of
-from bus_kv.protocol.requests import (
-    DataRequest,
-    ReceiptRequest,
-    ScanRequest,
-    cursor_at,
-    locate,
-    make_cursor,
-    prefix_end,
-)
+from bus_kv.protocol.requests import DataRequest, ReceiptRequest, ScanRequest, cursor_at, locate, make_cursor
 from bus_kv.protocol.shard_map import GroupState, Member, to_document
 from bus_kv.protocol.verbs import parse_request, parse_request_id
 from bus_kv.subjects import Subjects

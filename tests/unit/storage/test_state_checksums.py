@@ -27,6 +27,7 @@ from bus_kv.core.disk import (
     SnapshotRead,
 )
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.keys import ALL_KEYS
 from bus_kv.protocol.messages.scrub import SumsWanted
 from nodes.storage.damage import DamagedFiles, read_note
 from nodes.storage.log import LOG_NAME, NodeLog
@@ -139,7 +140,7 @@ def test_no_reader_gets_wrong_history(state: State, change: str) -> None:
     fill(state)
     state.fetch(f"UPDATE state.oplog SET {change} WHERE key = {blob(SMALL)}")
     assert_refused(state, HistoryOf("g1", SMALL, None, 10, CHUNK_BYTES))
-    assert_refused(state, ChangesRead("g1", WHOLE, (b"", None), (0, 0), LAST, 10, CHUNK_BYTES))
+    assert_refused(state, ChangesRead("g1", WHOLE, ALL_KEYS, (0, 0), LAST, 10, CHUNK_BYTES))
     with pytest.raises(Exception, match=WRONG_CHECKSUM):
         state.view("oplog", "value")
     assert is_copied(state, "kv")

@@ -15,6 +15,7 @@ import pytest
 from bus_kv.core.disk import INLINE_BYTES_MAX, ChangesRead, Drop, HistoryOf, SaveRecords
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.keys import ALL_KEYS
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from nodes.memory import Budget
 from nodes.storage.state import history, store, values
@@ -75,7 +76,7 @@ def assert_every_read_agrees(state: State, writer: Writer) -> None:
     for key in {row[4] for row in oplog[:8]}:
         assert [*versions(state, key)] == [(row[0], row[1], row[5]) for row in oplog[::-1] if row[4] == key]
     changes, after = list[Any](), (0, 0)
-    while rows := state.ask(ChangesRead("g1", WHOLE, (b"", None), after, (mark.epoch, mark.last), 99, MB)).rows:
+    while rows := state.ask(ChangesRead("g1", WHOLE, ALL_KEYS, after, (mark.epoch, mark.last), 99, MB)).rows:
         changes, after = changes + [row[:4] for row in rows], rows[-1][:2]
     assert changes == [(row[0], row[1], row[4], row[5]) for row in oplog]
 

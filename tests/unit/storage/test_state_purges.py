@@ -10,6 +10,7 @@ import pytest
 from bus_kv.core.disk import ChangesRead, Drop, Export, HistoryOf, KeptVersions
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.keys import ALL_KEYS
 from nodes.storage.state import history, purges
 from tests.support.maps import WHOLE
 from tests.support.state import State, Writer, puts, tokens, transfer
@@ -55,7 +56,7 @@ def test_readers_omit_purged_rows_before_and_after_they_are_deleted(state: State
 
     def check(node: State) -> None:
         assert [row[1:4] for row in node.ask(HistoryOf("g1", KEY, None, 10, 10**6))] == expected[::-1]
-        rows = node.ask(ChangesRead("g1", WHOLE, (b"", None), (0, 0), (3, 7), 10, 10**6)).rows
+        rows = node.ask(ChangesRead("g1", WHOLE, ALL_KEYS, (0, 0), (3, 7), 10, 10**6)).rows
         assert [(row[1], row[3]) for row in rows] == [(2, b"v"), (3, None), (5, None), (6, None), (7, b"new")]
         assert sorted(node.view("oplog", "seq", "value")) == [[row[1], row[3]] for row in rows]
         kept = node.ask(KeptVersions("g1", [(3, 1), (3, 2), (3, 4), (3, 7)]))
