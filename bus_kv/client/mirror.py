@@ -168,9 +168,14 @@ class Mirror(Mapping[str, V]):
         probe = self._new_watch(cursor, values=False, keys_only=True)
         probe.page_size = 1
         try:
-            return not await probe.fetch(0) and Cursor.decode(probe.cursor or cursor).has_reached(goal)
+            while not await probe.fetch(0):
+                if Cursor.decode(probe.cursor or cursor).has_reached(goal):
+                    return True
+                if not probe.lag_ms:  # otherwise the node has examined only a part of the other keys' writes
+                    break
         except CursorTooOld:  # `_follow` gets it too, and loads
-            return False
+            pass
+        return False
 
     # ---- the two tasks ----
 

@@ -22,6 +22,7 @@ from nodes.kv.ownership import outside
 from nodes.kv.recent import Keys, KeysIndex, matching
 from nodes.kv.request import GroupResult, Request
 from nodes.replica import Replica, Replicas
+from nodes.shares import EXAMINED_PER_COST
 
 STALE_KEEPALIVES = 4
 """A replica that has not been up to date for this many idle keepalive intervals refuses reads. It may be cut off."""
@@ -129,7 +130,7 @@ class Feeds:
             return
         deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         if read.values and read.segments[0].point is None:
-            _read_values(replica, read, deadline_ns, respond)
+            _read_values(self._node, replica, read, deadline_ns, respond)
         else:
             confirm = partial(_read_position, replica, read, deadline_ns, respond)
             replica.store.blocked_reads.when_resolved(ranges, "quorum", deadline_ns, confirm, respond)
@@ -249,7 +250,7 @@ def _read_position(replica: Replica, read: Read, deadline_ns: int, respond: Resp
     replica.log.reply_when_confirmed("quorum", deadline_ns, respond, result, replica.log.applied_seq)
 
 
-def _read_values(replica: Replica, read: Read, deadline_ns: int, respond: Respond) -> None:
+def _read_values(node: Context, replica: Replica, read: Read, deadline_ns: int, respond: Respond) -> None:
     """Scan a page of the first subrange at QUORUM. The tokens of the page get the position at which it was read."""
     tokens = read.watched.clipped(read.segments[0].start, read.segments[0].end)
 
@@ -259,6 +260,9 @@ def _read_values(replica: Replica, read: Read, deadline_ns: int, respond: Respon
             return
         assert isinstance(page, dict)
         assert "items" in page
+        if cost := scan.examined // EXAMINED_PER_COST:  # as for a scan
+            for name in [name for name, each in node.map.keyspaces.items() if tokens[0].startswith(each.prefix)]:
+                node.shares.charge(name, cost)
         following = page["next"]
         done, *rest = divided(read.segments[:1], [following] if following and following < tokens[-1] else [])
         values = [

@@ -14,7 +14,7 @@ from bus_kv.protocol.batch import Version
 from bus_kv.protocol.codec import EPOCH, SEQ
 from bus_kv.protocol.messages.watch import KeyChange, KeyChanges
 from bus_kv.protocol.operations import KIND_NAMES
-from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in, keyspace_in
 from bus_kv.protocol.watch import BEGINNING, Point, Read, Subrange, aligned, divided, joined, log_position, point_at
 from nodes.kv.ownership import outside
 from nodes.kv.purges import without_purged
@@ -108,7 +108,8 @@ class Changes:
         if after >= (flushed.epoch, flushed.last):
             store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
             return
-        words = sum([shape.words for shape in read.keys.shapes])
+        is_filtered = read.keys.has_stars or keyspace_in(read.segments[0].start)[1] == "hash"
+        words = sum([shape.words for shape in read.keys.shapes]) if is_filtered else 0
         query = ChangesRead(
             group=store.group,
             ranges=tokens_of(read),

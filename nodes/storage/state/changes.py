@@ -71,7 +71,10 @@ def _conditions(keys: KeySet, policy: str) -> Iterator[str]:
     if keys.has_stars or (keys.patterns and policy == "hash"):
         # The cast escapes the bytes that are not ASCII, but no dot. A regular expression would be slow for many stars.
         is_match = " OR ".join([_has_shape(shape, keys.patterns) for shape in keys.shapes])
-        yield f"list_transform([string_split({key}::VARCHAR, '.')], lambda words: {is_match})[1]"
+        # To split a key of thousands of dots would take 300 times as long as an ordinary one.
+        first_words = f"^([^.]*[.]){{0,{max([shape.words for shape in keys.shapes])}}}[^.]*"
+        text = f"if(octet_length(key) > 128, regexp_extract({key}::VARCHAR, '{first_words}'), {key}::VARCHAR)"
+        yield f"list_transform([string_split({text}, '.')], lambda words: {is_match})[1]"
 
 
 def _has_shape(shape: PatternShape, patterns: Iterable[bytes]) -> str:

@@ -159,6 +159,9 @@ def test_many_shapes_cost_a_write_a_bounded_number_of_steps_and_wake_no_other_ke
 def test_the_oplog_matches_patterns_like_the_memory(tmp_path: Path, policy: str, examples: int) -> None:
     words, prefix = [b"", b"a", b"b", b"a*", b"\xff", b"\0\n", b"\\xFF"], prefix_of(1, policy)
     keys = [key for count in (1, 2, 3) for own in product(words, repeat=count) if (key := b".".join(own))]
+    keys += [
+        key + end for key in keys[::9] for end in (b"." * 200, b"a" * 200, b"." + b"a" * 200)
+    ]  # these are cut first
     state, flush = State(tmp_path), Writer().flush(puts([prefix + position_of(policy, key) for key in keys]))
     state.ask(flush)
 
