@@ -84,7 +84,7 @@ def test_watchers_notice_what_a_forced_recovery_has_lost() -> None:
 def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
     """The changes after a page begin before the position at which it was read."""
 
-    def read_values(replica: Any, read: Any, deadline_ns: int, respond: Any) -> None:
+    def read_values(node: Any, replica: Any, read: Any, deadline_ns: int, respond: Any) -> None:
         def early(page: Any) -> None:
             if isinstance(page, KeyChanges):
                 done = page.segments[0]
@@ -92,7 +92,7 @@ def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
                 page.segments[0] = done._replace(point=(done.point[0], done.point[1] - 1, done.point[2]))
             respond(page)
 
-        honest(replica, read, deadline_ns, early)
+        honest(node, replica, read, deadline_ns, early)
 
     honest = feeds._read_values
     patch.setattr(feeds, "_read_values", read_values)

@@ -66,11 +66,11 @@ class Moment:
         self._purges: dict[str, dict[bytes, Version]] = {}
         if self.next is not None:
             written = self._close_over(self.next)
-            self.keyspaces |= {
-                name: saved
-                for name, saved in self.next.keyspaces.items()
-                if name not in self.keyspaces and (name in written or name in self.next.gaps)
-            }
+            for name, saved in self.next.keyspaces.items():
+                if name not in self.keyspaces and name in self.next.gaps:  # such as a copy that `restore --as` has made
+                    warn(f"keyspace {name} is new, and is left out: {self.next.gaps[name]}")
+                elif name in written:
+                    self.keyspaces.setdefault(name, saved)
 
     def __str__(self) -> str:
         if self.next is None:
@@ -83,15 +83,15 @@ class Moment:
             require_keyspaces(self.backup, keyspaces)
             return
         for name in keyspaces:
-            if name not in self.keyspaces:
-                known = ", ".join(self.keyspaces)
-                raise BackupError(f"keyspace {name!r} had no keys at {time_text(self.time_ms)}: there were {known}")
             if reason := self.next.gaps.get(name):
                 nearest = " or ".join(f"--at {b.id}" for b in (self.backup, self.next) if name in b.keyspaces)
                 raise BackupError(
                     f"{self.folder.name} does not cover keyspace {name} at {time_text(self.time_ms)} ({reason}): "
-                    f"choose a backup itself with {nearest}, or other keyspaces with --keyspace"
+                    f"choose other keyspaces with --keyspace, or a backup itself with {nearest}"
                 )
+            if name not in self.keyspaces:
+                known = ", ".join(self.keyspaces)
+                raise BackupError(f"keyspace {name!r} had no keys at {time_text(self.time_ms)}: there were {known}")
 
     def files(self, keyspace: str) -> list[DataFile]:
         """Return the files that `state` reads, newest first."""
@@ -225,7 +225,7 @@ def _backups_around(folder: Folder, ids: Sequence[str], at: str | int | None) ->
         return folder.manifest(ids[place - 1]), None
     refusal = f"{folder.name} does not cover {time_text(at)}"
     if place in (0, len(ids)):
-        period = f"its backups reach from {time_text(time_of(ids[0]))} to {time_text(time_of(ids[-1]))}"
+        period = f"its backups reach from {time_text(time_of(folder.ids()[0]))} to {time_text(time_of(ids[-1]))}"
         advice = "take a backup first, or leave out --at for the newest" if place else "see `bus-kv backup list`"
         raise BackupError(f"{refusal}: {period}; {advice}")
     after = folder.manifest(ids[place])

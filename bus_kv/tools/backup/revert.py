@@ -22,11 +22,14 @@ from bus_kv.tools.backup.restore import add_live_purges
 from bus_kv.tools.backup.sql import lineage
 from bus_kv.tools.backup.take import changes_until, cursor_now
 
-Outcome: TypeAlias = Literal["put", "deleted", "unchanged", "expired", "left_alone"]
+Outcome: TypeAlias = Literal["put", "deleted", "unchanged", "expired", "left_alone", "expiry_unknown"]
 """`unchanged`: the key already is as it was. `expired`: it is absent, and its old value would have expired by now.
-`left_alone`: it differs, but was written after the period."""
+`left_alone`: it differs, but was written after the period. `expiry_unknown`: it had outlived its saved expiry time at
+the start, by refreshes that no backup has. It is left alone too."""
 
 BATCH_KEYS = 500
+EXPIRE_LAG_MS = 1000
+"""The log has the expiry of a key after this time at the latest, unless its group is overloaded."""
 _BESIDE = "restore beside it with --at, --keyspace and --as, and copy the keys that you need"
 
 
@@ -54,12 +57,18 @@ class Revert:
         path = {self._newest.id, *[id for backup in self._backups for id in (backup.id, backup.follows)]}
         ids = [id for id in folder.ids() if id in path]
         self.start, self.end = Moment(folder, at_ms, warn, ids), Moment(folder, until_ms, warn, ids)
-        self.keys = {name: self._changed(name, prefix) for name in keyspaces or self.start.keyspaces}
+        if not keyspaces:
+            known = {**self.start.keyspaces, **self.end.keyspaces}
+            gaps = {name: reason for backup in self._backups for name, reason in backup.gaps.items() if name in known}
+            keyspaces = [name for name in known if name not in gaps] or known
+            for name in known.keys() - {*keyspaces}:
+                warn(f"keyspace {name} is left out, because some of its changes are not known: {gaps[name]}")
+        self.keys = {name: self._changed(name, prefix) for name in keyspaces}
         """For each keyspace the keys that are not done yet, and whether each was written after the period."""
 
     def _changed(self, keyspace: str, prefix: bytes) -> dict[bytes, bool]:
         folder, keys = self.start.folder, dict[bytes, bool]()
-        self.start.require([keyspace])
+        (self.start if keyspace in self.start.keyspaces else self.end).require([keyspace])
         for backup in self._backups:
             if reason := backup.gaps.get(keyspace):
                 raise BackupError(
@@ -96,7 +105,7 @@ class Revert:
                     f"the writes to keyspace {keyspace} since the newest backup are not known ({reason}): {_BESIDE}"
                 ) from None
             steps = [
-                _put_back(db, keyspace, entry, row, keys.pop(key), is_dry)
+                _put_back(db, keyspace, entry, row, self.start.time_ms, keys.pop(key), is_dry)
                 for (key, row), entry in zip(batch, entries, strict=True)
             ]
             outcomes = await asyncio.gather(*steps, return_exceptions=True)
@@ -110,7 +119,7 @@ class Revert:
     def _batches(self, keyspace: str) -> Iterator[list[tuple[bytes, BackupRow | None]]]:
         """Yield the changed keys, each with its record at the start. `run` removes each batch from `keys`."""
         keys = self.keys[keyspace]
-        for table in self.start.state(keyspace) if keys else ():
+        for table in self.start.state(keyspace) if keys and keyspace in self.start.keyspaces else ():
             is_changed = pa.array([key in keys for key in table["key"].to_pylist()], pa.bool_())
             rows = rows_of(table.filter(is_changed))
             for at in range(0, len(rows), BATCH_KEYS):
@@ -121,8 +130,10 @@ class Revert:
 
 
 async def _put_back(
-    db: Client, keyspace: str, now: Entry, then: BackupRow | None, is_written_later: bool, is_dry: bool
+    db: Client, keyspace: str, now: Entry, then: BackupRow | None, then_ms: int, is_written_later: bool, is_dry: bool
 ) -> Outcome:
+    if then and then.expires_at is not None and then.expires_at < then_ms - EXPIRE_LAG_MS and not is_written_later:
+        return "expiry_unknown"
     has_expired = then is not None and then.expires_at is not None and then.expires_at <= time.time() * 1000
     value, expires_at = (then.value or b"", then.expires_at) if then and not has_expired else (None, None)
     if now.value == value and (is_written_later or now.expires_at == expires_at):

@@ -237,6 +237,7 @@ class Backup:
                 since, reason = error.cursor, error.message.rpartition(": ")[0].partition("; ")[0]
                 if (until_ms := error.detail.get("since")) is not None:
                     reason = f"the nodes had deleted its changes up to {time_text(until_ms)}"
+                    reason += "" if previous and name in previous.keyspaces else ", or it was restored then"
                 stream.gap = stream.gap or reason
         await self._write(stream.history)
 
@@ -383,6 +384,16 @@ async def cursor_now(db: Client, keyspace: str) -> Cursor:
     return Cursor.decode((await db.watch(keyspace=keyspace)).cursor or "")
 
 
+async def continued_keyspaces(db: Client, backup: Manifest) -> list[str]:
+    """Return the keyspaces of a backup that this cluster still has. A restored copy is another keyspace."""
+    existing = (await db.map()).keyspaces
+    return [
+        name
+        for name, saved in backup.keyspaces.items()
+        if name in existing and (await cursor_now(db, name)).identity == Cursor.decode(saved.cursor).identity
+    ]
+
+
 async def take_next(
     db: Client, folder: Folder, note: Callable[[str], None], advance: Callable[[int], None]
 ) -> Manifest:
@@ -390,10 +401,7 @@ async def take_next(
     newest = await asyncio.to_thread(folder.find)
     options, existing = newest.options or Options([*newest.keyspaces], details=False), (await db.map()).keyspaces
     # A cluster that was restored from the folder may be a copy for tests, whose backup does not belong there.
-    for name, saved in newest.keyspaces.items():
-        if name in existing and (await cursor_now(db, name)).identity == Cursor.decode(saved.cursor).identity:
-            break
-    else:
+    if not await continued_keyspaces(db, newest):
         raise BackupError("this is another cluster, or the keyspaces were deleted or replaced")
     backup = Backup(db, folder, note, details=options.details)
     await backup.plan([name for name in options.keyspaces if name in existing])

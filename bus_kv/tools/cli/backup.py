@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_AGE = re.compile(r"\d+[a-z]+")
 RETRY_S = 60.0
 """With --every, a failed backup is repeated after this time at the latest."""
 EXIT_WITHIN_S = 3.0
@@ -90,9 +91,12 @@ def moment(text: str | None, option: str = "--at") -> str | int | None:
     if text is None or re.fullmatch(r"\d{8}T[\d.]+Z-[0-9a-f]{16}", text):
         return text
     try:
-        if re.fullmatch(r"\d+[a-z]+", text):
-            return round(time.time() * 1000) - duration_ms(text)
-        return round(datetime.fromisoformat(text).timestamp() * 1000)
+        if _AGE.fullmatch(text):
+            time_ms = round(time.time() * 1000) - duration_ms(text)
+        else:
+            time_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
+        time_text(time_ms)  # it refuses the years that no message could name
+        return time_ms
     except (ValueError, OverflowError, typer.BadParameter):
         forms = "a time like 2026-03-01T14:05Z, an age like 2h, or an id from `bus-kv backup list`"
         raise UsageError(f"{option} {text!r} is not {forms}") from None
@@ -352,11 +356,12 @@ async def restore(
 
     The keyspaces are filled in hiding and then appear together. If the command fails, nothing has changed, unless
     it reports OUTCOME_UNKNOWN. Keys keep their expiry times and get new, higher versions. Keyspaces that are not in
-    the backup stay as they are. For a time after the newest backup, the command first takes another one.
+    the backup stay as they are. The command first takes another backup if the time is after the newest one, or
+    if --at with --replace would destroy changes that no backup has.
 
     With --until, it undoes a mistake in the live keyspace: the keys that have changed between the two times get
     the state that they had at --at, one by one. It leaves alone the keys that were written later, and names them.
-    It is safe to repeat.
+    It is safe to repeat. An age would mean another time at each run, so only --dry-run takes one.
 
     - `bus-kv restore /var/backups/bus_kv`
     - `bus-kv restore s3://bucket/bus_kv --at 2h --keyspace orders --as orders-before`
@@ -373,11 +378,17 @@ async def restore(
             raise UsageError("--until needs --at, and --prefix; for all keys, pass --prefix ''")
         if name is not None or replace:
             raise UsageError("--until changes keys of the live keyspace: leave out --as and --replace")
+        if not dry_run and (_AGE.fullmatch(at or "") or _AGE.fullmatch(until or "")):
+            first, last = [own if isinstance(own, str) else time_text(own) for own in (start, end)]
+            raise UsageError(
+                f"with an age, a repeat would undo other writes: pass times, as in --at {first} --until {last}"
+            )
         stop_on_sigterm()
         with opened(location, key_file) as folder:
             await _revert(call, folder, start, end, keyspace or [], os.fsencode(prefix), dry_run)
         return
     with opened(location, key_file) as folder:
+        newest = await in_thread(folder.require_ids)
         chosen = await moment_in(call, folder, None if start is None else await _covered(call, folder, start))
         sources = keyspace or [*chosen.keyspaces]
         if name is not None and len(sources) > 1:
@@ -388,6 +399,9 @@ async def restore(
         if replace and not yes:
             confirm(f"Replace all keys of {ids_text([*names.values()])} by those of {time_chosen}?")
         stop_on_sigterm()
+        if replace:
+            is_saved = await in_thread(folder.require_ids) != newest
+            await _before_replacing(call, folder, names, wants_backup=start is not None and not is_saved)
         started_s = time.monotonic()
         with counting_bar(call, "rows") as advance:
             results = await call.with_client(
@@ -399,6 +413,32 @@ async def restore(
         expired = f"; {result.expired:,} more have expired since" if result.expired else ""
         call.out.line(f"keyspace {target}: {result.keys:,} keys{expired}")
     call.out.line(f"restored {chosen} in {seconds:,.1f} s")
+
+
+async def _before_replacing(call: Call, folder: Folder, names: dict[str, str], wants_backup: bool) -> None:
+    """Save the latest changes and purges, so that another restore can correct this one. A failure is only a warning.
+
+    Without --at no backup is taken, because a repeat of the command would then restore that one.
+    """
+    from bus_kv.tools.backup.folder import BackupError
+    from bus_kv.tools.backup.take import continued_keyspaces, take_next
+
+    async def save(db: Client) -> None:
+        newest, existing = await in_thread(folder.find), (await db.map()).keyspaces
+        continued = await continued_keyspaces(db, newest)
+        for name in [name for name in names if name in existing and name in newest.keyspaces and name not in continued]:
+            call.out.warning(
+                f"keyspace {name} was replaced since the newest backup, or this is another cluster: "
+                "keys that were purged in between may return"
+            )
+        if wants_backup and not {*continued}.isdisjoint(names.values()):
+            call.out.note("saving the changes since the newest backup first")
+            await take_next(db, folder, call.out.warning, lambda _rows: None)
+
+    try:
+        await call.with_client(save, PATIENT)
+    except (BusKVError, BackupError) as error:
+        call.out.warning(f"the changes since the newest backup are not saved: {getattr(error, 'message', error)}")
 
 
 async def _covered(call: Call, folder: Folder, at: str | int) -> str | int:
@@ -423,7 +463,9 @@ async def _covered(call: Call, folder: Folder, at: str | int) -> str | int:
         reason = getattr(error, "message", error)
         raise BackupError(f"{missing}, so choose a time up to there; no later one can be taken: {reason}") from None
     # If the cluster's clock is behind this one, the backup is later than the time although its date is earlier.
-    return min(at, taken.time_ms) if at <= now_ms else at
+    if at > max(now_ms, taken.time_ms):
+        raise UsageError(f"{time_text(at)} is in the future: check the time and its zone")
+    return min(at, taken.time_ms)
 
 
 async def _revert(
@@ -445,6 +487,7 @@ async def _revert(
         "unchanged": "already as before",
         "expired": "expired since",
         "left_alone": "left alone (written later)",
+        "expiry_unknown": "left alone (its refreshes are not saved)",
     }
     counts = {name: Counter(dict.fromkeys(words, 0)) for name in changed}
     named: list[dict[str, object]] = []
@@ -453,11 +496,12 @@ async def _revert(
         for name in changed:
             async for key, outcome in revert.run(db, name, is_dry):
                 counts[name][outcome] += 1
-                if outcome == "left_alone" or (is_dry and outcome in ("put", "deleted")):
+                if outcome in ("left_alone", "expiry_unknown") or (is_dry and outcome in ("put", "deleted")):
                     call.out.line(f"{words[outcome]}: {show(key)}")
                     if call.out.as_json:
                         named.append({"keyspace": name, "key": key, "outcome": outcome})
-            call.out.line(f"keyspace {name}: {', '.join(f'{counts[name][o]:,} {words[o]}' for o in words)}")
+            shown = [outcome for outcome in words if counts[name][outcome] or outcome != "expiry_unknown"]
+            call.out.line(f"keyspace {name}: {', '.join(f'{counts[name][o]:,} {words[o]}' for o in shown)}")
 
     try:
         await call.with_client(run, PATIENT)

@@ -220,6 +220,19 @@ async def test_a_restore_to_the_time_before_a_mistake_has_the_writes_since_the_l
 
 @pytest.mark.slow
 @in_module
+async def test_a_second_restore_corrects_a_wrong_time(shared: Cluster, kv: Client, space: str, tmp_path: Path):
+    await kv.put_many({"kept": "old", "personal": "data"}, keyspace=space)
+    first = await back_up(kv, tmp_path, space)
+    await kv.put("kept", "new", keyspace=space)
+    right = time_text(await noted(kv))
+    await kv.purge("personal", keyspace=space)
+    for at, value in ((first.id, "old"), (right, "new")):
+        await ok(shared, "restore", tmp_path, "--at", at, "--replace", "--yes")
+        assert await contents(kv, space) == {"kept": value}
+
+
+@pytest.mark.slow
+@in_module
 async def test_a_period_without_its_changes_is_refused(
     shared: Cluster, kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -250,6 +263,7 @@ async def test_a_period_without_its_changes_is_refused(
     assert (refused.code, "a clock was wrong" in refused.err) == (1, True)
     future = await shared.command("restore", str(tmp_path), "--at", "2999-01-01")
     assert (future.code, "in the future" in future.err) == (2, True)
+    assert (await offline("dump", "--from", tmp_path, "--at", "99999999d")).code == 2
 
 
 # ---- only the keys of a mistake ----
@@ -291,6 +305,37 @@ async def test_only_the_keys_of_a_mistake_go_back(shared: Cluster, kv: Client, s
     again = await shared.command(*map(str, options))
     assert (again.code, "left alone (written later): o/changed" in again.text) == (0, True)
     assert [entry.version async for entry in kv.scan(keyspace=space)] == versions
+
+
+@pytest.mark.slow
+@in_module
+async def test_a_revert_with_new_copies_new_keyspaces_and_lost_refreshes(shared: Cluster, kv: Client, tmp_path: Path):
+    await kv.create_keyspace(space := unique("k"), replication_factor=1)
+    await kv.put("x/changed", "old", keyspace=space)
+    await ok(shared, "backup", tmp_path)
+    await ok(shared, "restore", tmp_path, "--keyspace", space, "--as", f"{space}-copy")
+    while True:  # the refresh must arrive within the TTL
+        lease = await kv.put("x/lease", "held", ttl_ms=500, keyspace=space)
+        with suppress(bus_kv.PreconditionFailed):
+            await kv.refresh("x/lease", lease.version or (0, 0), ttl_ms=3_600_000, keyspace=space)
+            break
+    outlived_ms = await noted(kv) + 2000
+    await until(lambda: asyncio.sleep(0, system_ms() > outlived_ms))
+    at = time_text(await noted(kv))
+    await kv.put_many({"x/changed": "wrong", "x/lease": "wrong"}, keyspace=space)
+    await kv.create_keyspace(new := unique("n"), replication_factor=1)
+    await kv.put("y/created", "wrong", keyspace=new)
+    options = ("restore", tmp_path, "--at", at, "--until", time_text(await noted(kv)), "--prefix")
+
+    done = await ok(shared, *options, "x/")
+    assert [(row["key"], row["outcome"]) for row in done["keys"]] == [("x/lease", "expiry_unknown")]
+    assert await contents(kv, space) == {"x/changed": "old", "x/lease": "wrong"}
+    await ok(shared, *options, "y/")
+    assert await contents(kv, new) == {}
+    dumped = await offline("dump", "--from", tmp_path, "--at", at)
+    assert (dumped.code, f"keyspace {space}-copy is new, and is left out" in dumped.err) == (0, True)
+    sliding = await offline("restore", tmp_path, "--at", "10m", "--until", "8m", "--prefix", "x/")
+    assert (sliding.code, "pass times, as in --at 2" in sliding.err) == (2, True)
 
 
 @in_module
