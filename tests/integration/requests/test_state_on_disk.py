@@ -391,7 +391,8 @@ async def test_a_prefix_is_deleted_and_a_repeat_deletes_nothing_more(single: Clu
     assert result["more"] is True
     single.restart("n1")
     before = await oplog(single)
-    assert await single.until_ok("batch", **fields, request_id="me:1") == first
+    (again,) = (await single.until_ok("batch", **fields, request_id="me:1"))["results"]
+    assert again | {"cursor": result["cursor"]} == result, "only the first execution knows where it has stopped"
     assert await oplog(single) == before
     number, deleted = 1, result["deleted"]
     while result["more"]:
