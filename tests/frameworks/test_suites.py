@@ -40,7 +40,7 @@ def limits_suite(selection: str, kind: str, count: int) -> Suite:
     within, boundary = "its calls must end within", "it fails if a window of the clock ends while it runs"
     timed = {
         "FixedWindow.test_fixed_window": f"{within} 2 s",
-        "MovingWindow.test_moving_window": f"{within} 0.7 s",
+        "MovingWindow.test_moving_window": f"{within} 0.2 s",
         "MovingWindow.test_moving_window_huge_cost": f"{within} 1 s",
         "MovingWindow.test_moving_window_multiple_cost": f"{within} 0.2 s",
         "MovingWindow.test_moving_window_stats": f"{within} 0.6 s",
