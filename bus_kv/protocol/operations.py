@@ -13,9 +13,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
+from operator import attrgetter
+from types import SimpleNamespace
 from typing import Annotated, Any, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import fields
 
 from bus_kv import knobs
 from bus_kv.errors import PreconditionFailed
@@ -210,17 +213,25 @@ READS_VALUE = kinds_where(lambda row: row.command or row.returns)
 """The writes that need the current value of their key. The primary logs their results instead of the client's bytes."""
 
 
+def _options_of(variant: OperationKind) -> tuple[Callable[[Any], object], object]:
+    assert variant.arguments
+    read = attrgetter(*variant.options)
+    return read, read(SimpleNamespace(**{field.name: field.default for field in fields(variant.arguments)}))
+
+
+OPTIONS = {verb: _options_of(variant) for verb, variant in VARIANTS.items()}
+"""Verb -> a function that returns the options of its variant from its arguments, and what it returns without any."""
+
+
 def kind_and_operand(row: OperationKind, arguments: Any) -> tuple[int, bytes | None]:
     """Return the entries of `Batch.kinds` and `Batch.values` for the arguments of a verb."""
-    operands = [getattr(arguments, row.operand)] if row.operand else []
-    if variant := VARIANTS.get(row.name):
-        options = [getattr(arguments, name) for name in variant.options]
-        if any(option is not None and option is not False for option in options):
-            row = variant
-            operands += ["" if option is None or option is False else option for option in options]
-    if row.operand not in ("", "value"):
-        return row.number, ",".join(map(str, operands)).encode()
-    return row.number, operands[0] if row.operand else None
+    if row.name in OPTIONS:
+        read, defaults = OPTIONS[row.name]
+        row = row if read(arguments) == defaults else VARIANTS[row.name]
+    if row.operand in ("", "value"):
+        return row.number, arguments.value if row.operand else None
+    operands = [getattr(arguments, name) for name in (row.operand, *row.options)]
+    return row.number, ",".join(["" if each is None or each is False else str(each) for each in operands]).encode()
 
 
 def require_kinds(format: int, kinds: bytes) -> None:

@@ -17,7 +17,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import Codec
-from bus_kv.protocol.operations import KEY_VERBS, RETURNS_PREVIOUS, VARIANTS, kind_and_operand
+from bus_kv.protocol.operations import KEY_VERBS, OPTIONS, RETURNS_PREVIOUS, kind_and_operand
 from bus_kv.protocol.replies import Respond
 from bus_kv.protocol.verbs import decode_request
 from bus_kv.routing.pending import Columns
@@ -56,7 +56,6 @@ _UNDECODABLE = (MsgspecError, UnicodeError, RecursionError)
 _key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
     attrgetter, ("key", "value", "keyspace", "consistency", "request_id", "if_version", "if_absent", "ttl_ms")
 )
-_wants_previous = attrgetter("previous")
 
 
 def decode_calls(
@@ -76,12 +75,13 @@ def decode_calls(
         values: Any = [*map(str.encode, map(_value, calls))] if row.operand == "value" else []
     except _UNDECODABLE:
         calls, keys, values, codecs = _decode_json_values(verb, bodies) or _decode_binary(verb, bodies)
-    kinds = bytearray([row.number]) * count
-    if row.operand not in ("", "value"):
+    kinds, has_text_operand = bytearray([row.number]) * count, row.operand not in ("", "value")
+    read_options, defaults = OPTIONS.get(verb, (None, None))
+    if read_options and [*map(read_options, calls)].count(defaults) < count:
         numbers, operands = zip(*map(kind_and_operand, repeat(row), calls), strict=True)
-        kinds, values = bytearray(numbers), [*operands]
-    elif verb in VARIANTS and any(map(_wants_previous, calls)):
-        kinds = bytearray([VARIANTS[verb].number if call.previous else row.number for call in calls])
+        kinds, values = bytearray(numbers), [*operands] if has_text_operand else values
+    elif has_text_operand:
+        values = [str(operand).encode() for operand in map(attrgetter(row.operand), calls)]
     if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
         raise MalformedRequest("a key or a value is too short or too long")
 

@@ -208,7 +208,7 @@ class Evaluator:
         added = data_bytes_added(self.writes, {key: self.before[key] for key in self.writes})
         is_partial = batch.is_multi_txn and b.REPEATED in self.logged
         replacement = self.batch if is_partial or self.batch is not self._original else None
-        if self.batch is not self._original:
+        if self.batch is not self._original and batch.has_commands:
             new = {i: each for i, each in self.returned.items() if self.logged[i] in b.APPLIED}
             previous = {i: each.value for i, each in new.items() if each.is_previous and type(each.value) is bytes}
             replacement = replace(self.batch, kinds=batch.kinds.translate(PLAIN_KINDS), previous=previous)
@@ -551,7 +551,7 @@ class Evaluator:
             self._fail([i], OutcomeUnknown(message, retriable=False))
         elif first.outcome in b.APPLIED:
             self._set_result(i, first.version, first.outcome)
-            if returned is not None and not (is_abort and returned.is_previous):  # it would seem the new value
+            if returned is not None and not (is_abort and returned.is_previous):  # a cancel would call it `value`
                 self.returned[i] = returned
         elif first.outcome == b.REFRESHED:  # the digest covers the condition
             self._set_result(i, batch.conditions.get(i) or (self.epoch, 0), b.REFRESHED)
@@ -622,7 +622,7 @@ class Evaluator:
         self._fail([i], self._with_expiry(i, refusal))
 
     def _with_expiry(self, i: int, refusal: BusKVError) -> BusKVError:
-        """Tell the caller of a counter that is at its bound when it expires. A repeat gets the present time of that."""
+        """Add the counter's current `expires_at` to a refusal by its bounds, also for a repeat."""
         record = self._latest(self.batch.keys[i]) if refusal.detail.get("reason") == "bounds" else None
         if record and record[EXPIRES_AT] is not None:
             refusal.detail["expires_at"] = record[EXPIRES_AT]
