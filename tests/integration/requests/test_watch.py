@@ -355,8 +355,8 @@ async def test_a_watch_and_a_mirror_of_patterns_outlast_changes_of_the_shards(kv
 
 @in_module
 async def test_a_mirror_syncs_by_itself_past_many_writes_that_do_not_match(kv: Client):
-    """One read examines only a part of them, and the mirror's own poll is not woken."""
-    patterns = ["past." + "*." * count + "x" for count in range(1, 9)]
+    """One read of memory or disk examines only a part of them, and the mirror's own poll is not woken."""
+    patterns = ["past." + "*." * count + "x" for count in range(1, 31)]
     async with kv.keyspace("default").mirror(match=patterns) as mirror:
         mirror._tasks[0].cancel()  # as if its poll waited for long
         await kv.put_many({f"past.{n}.open": "" for n in range(4000)})
